@@ -15,9 +15,9 @@ from pathlib import Path
 
 import psutil
 
-from keepstep.client.discovery import ServerRecord, record, started_at
+from keepstep.client.discovery import ServerRecord, process_start_time, read_server_record
 from keepstep.client.errors import SettingsError
-from keepstep.protocol.node_files import write_whole
+from keepstep.protocol.node_files import write_atomically
 from workers.system.private_files import lock_file
 
 SERVER, RECONCILER = NAMES = ("server", "reconciler")  # one process of each may use a state folder
@@ -25,11 +25,11 @@ STOP_S = 15.0  # how long to wait for a server to stop
 
 
 @contextmanager
-def only_one(folder: Path, name: str = SERVER) -> Iterator[None]:
+def hold_state_lock(folder: Path, name: str = SERVER) -> Iterator[None]:
     """Hold the lock of a state folder. Raises SettingsError if another process of that name holds it."""
     with lock_file(folder / f"{name}.lock") as locked:
         if not locked:
-            found = record(folder, name)
+            found = read_server_record(folder, name)
             if found is None:
                 raise SettingsError(f"a {name} is starting or stopping on {folder}; try again, or choose another --state-dir")
             where = f"at {found.address} (process {found.pid})"
@@ -37,7 +37,7 @@ def only_one(folder: Path, name: str = SERVER) -> Iterator[None]:
         yield
 
 
-def is_held(folder: Path, name: str = SERVER) -> bool:
+def is_lock_held(folder: Path, name: str = SERVER) -> bool:
     """Return whether a process of that name is running on this state folder."""
     path = folder / f"{name}.lock"
     if not path.exists():
@@ -47,19 +47,19 @@ def is_held(folder: Path, name: str = SERVER) -> bool:
 
 
 @contextmanager
-def announced(folder: Path, address: str, token: str, name: str = SERVER, certificate: str = "") -> Iterator[None]:
+def publish_record(folder: Path, address: str, token: str, name: str = SERVER, certificate: str = "") -> Iterator[None]:
     """Publish this process's address and token while the context lasts. Only its user can read them. Needs the lock."""
-    ours = ServerRecord(address, os.getpid(), started_at(os.getpid()), token, certificate)
+    ours = ServerRecord(address, os.getpid(), process_start_time(os.getpid()), token, certificate)
     path = folder / f"{name}.json"
     draft = folder / f"{path.name}.{os.getpid()}"
-    write_whole(path, json.dumps(asdict(ours)).encode(), draft=draft, mode=0o600)
+    write_atomically(path, json.dumps(asdict(ours)).encode(), draft=draft, mode=0o600)
     try:
         yield
     finally:
         path.unlink(missing_ok=True)
 
 
-def process_of(found: ServerRecord) -> psutil.Process | None:
+def find_process(found: ServerRecord) -> psutil.Process | None:
     """Return the process that wrote the record, or None if it has ended."""
     try:
         return psutil.Process(found.pid) if found.lives else None

@@ -29,25 +29,25 @@ from sqlalchemy import Engine, event, insert
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from api.server.serve import YOUNG_OBJECTS
-from orchestrator.adapters.db.engine import open_engine, writing
+from orchestrator.adapters.db.engine import open_engine, write_transaction
 from orchestrator.adapters.db.repositories.leases import SqlLeases
-from orchestrator.adapters.db.rows import row
-from orchestrator.adapters.db.schema import upgrade
+from orchestrator.adapters.db.rows import encode_row
+from orchestrator.adapters.db.schema import upgrade_schema
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, JOBS, MEMBERS
 from orchestrator.adapters.db.tables import PROJECTS as PROJECT_TABLE
-from orchestrator.bootstrap import assemble
-from orchestrator.core.lifecycle.group_spec import roots
-from orchestrator.core.model.claims import Turn
-from orchestrator.core.model.entities import Attempt, Chain, GroupView, Job, Node, NodeState, Presence, World
-from orchestrator.core.model.experiment_state import Member, SetState, Status
+from orchestrator.bootstrap import assemble_control_plane
+from orchestrator.core.lifecycle.group_spec import build_storage_layout
+from orchestrator.core.model.claims import SchedulingStatus
+from orchestrator.core.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job, JobDependencies, Node, NodeState
+from orchestrator.core.model.experiment_state import ExperimentMember, ExperimentState, MemberStatus
 from orchestrator.core.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
-from orchestrator.core.model.states import AttemptState, Desired, JobState
-from orchestrator.core.model.workloads import Rules
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.placement import queue
 from orchestrator.core.placement.unchanged_jobs import RestingJobs
-from orchestrator.core.plan import plan
-from orchestrator.core.scheduling.scheduler import schedule
+from orchestrator.core.plan import plan_jobs
+from orchestrator.core.scheduling.scheduler import schedule_jobs
 from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.messages import GroupPhase, GroupReport, NodePlace, NodeReport
 
@@ -63,7 +63,7 @@ def spec(nodes: int, gpus: int, priority: int) -> JobSpec:
     return JobSpec.model_validate({"name": "train", "framework": "pytorch", "command": ["train"], **fields})
 
 
-def full_cluster(nodes: int, waiting: int, quotas: bool = True) -> World:
+def full_cluster(nodes: int, waiting: int, quotas: bool = True) -> ClusterView:
     dice, jobs, attempts, groups = random.Random(0), list[Job](), {}, {}
 
     def add(state: JobState, project: str, given: JobSpec) -> Job:
@@ -73,17 +73,17 @@ def full_cluster(nodes: int, waiting: int, quotas: bool = True) -> World:
 
     for number in range(nodes):
         job = add(JobState.RUNNING, dice.choice(PROJECTS[:3]), spec(1, 8, 60))
-        jobs[-1] = replace(job, attempt=1, turn=Turn(trains_since=NOW - 1000))
+        jobs[-1] = replace(job, attempt=1, turn=SchedulingStatus(trains_since=NOW - 1000))
         place = (NodePlace(0, f"n{number}"),)
         attempts[job.id] = Attempt(job.id, 1, AttemptState.ACTIVE, place, 1, 8, 2, created_at=NOW - 1000, report_version=1)
         report = GroupReport(job.id, 1, 1, 0, GroupPhase.RUNNING, "Training", "", nodes=NodeReport(frozenset({0}), 1))  # type: ignore[arg-type]
-        groups[job.id, 1] = GroupView(Presence.PRESENT, report)
+        groups[job.id, 1] = GroupView(GroupPresence.PRESENT, report)
     for _ in range(waiting):
         size = dice.choices(((1, 1), (1, 2), (1, 4), (1, 8), (2, 8), (4, 8)), (55, 12, 12, 14, 5, 2))[0]
         add(JobState.PENDING, dice.choice(PROJECTS), spec(*size, dice.choice((40, 50, 60))))
     machines = tuple(Node(f"n{number}", f"n{number}", "", NodeState.READY, 96, 8, 1024, 95, 0, 1022) for number in range(nodes))
     projects = {name: Project(name, {ANY_TYPE: 8 * nodes // len(PROJECTS)}) for name in PROJECTS if quotas}
-    return World(tuple(jobs), attempts, groups, machines, rules=Rules(projects=projects))
+    return ClusterView(tuple(jobs), attempts, groups, machines, rules=SchedulerConfig(projects=projects))
 
 
 def timed(function: Callable[..., T], seconds: list[float]) -> Callable[..., T]:
@@ -102,8 +102,8 @@ def measure(nodes: int, waiting: int, passes: int, quotas: bool = True) -> dict[
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS)  # as the server does
     for number in range(passes):
-        with mock.patch.object(queue, "schedule", timed(schedule, in_scheduler)):
-            decided = timed(partial(plan, resting=resting), in_all)(world, NOW + number, roots("/storage"))
+        with mock.patch.object(queue, "schedule_jobs", timed(schedule_jobs, in_scheduler)):
+            decided = timed(partial(plan_jobs, resting=resting), in_all)(world, NOW + number, build_storage_layout("/storage"))
         assert not decided.broken, decided.broken
         saved = {step.job.id: step.job for step in decided.steps}
         world = replace(world, jobs=tuple(saved.get(job.id, job) for job in world.jobs))
@@ -115,7 +115,7 @@ def measure(nodes: int, waiting: int, passes: int, quotas: bool = True) -> dict[
 class StillCluster:
     """Implements the ports Groups and Nodes for a world in which nothing moves."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ClusterView) -> None:
         self._world = world
 
     def observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
@@ -134,37 +134,38 @@ class StillCluster:
         """It has no autoscaler."""
 
 
-def set_aside(world: World, kind: str) -> World:
+def set_aside(world: ClusterView, kind: str) -> ClusterView:
     """Return the world with its waiting jobs changed to one of ``KINDS``."""
     running = [job for job in world.jobs if job.attempt]
     waiting = [job for job in world.jobs if not job.attempt]
     fields = spec(1, 1, 50).model_dump(mode="json", exclude_unset=True)
     if kind == "suspended":
-        waiting = [replace(job, state=JobState.SUSPENDED, reason="Suspended", desired=Desired.SUSPEND) for job in waiting]
+        waiting = [replace(job, state=JobState.SUSPENDED, reason="Suspended", desired=DesiredJobState.SUSPEND) for job in waiting]
     elif kind == "awaiting":
         after = JobSpec.model_validate(fields | {"after": [{"job": running[0].id}]})
-        waiting = [replace(job, spec=after, reason="WaitingForJob", chain=Chain((running[0].id,))) for job in waiting]
+        waiting = [replace(job, spec=after, reason="WaitingForJob", chain=JobDependencies((running[0].id,))) for job in waiting]
     elif kind == "at_rung":  # the last member still runs
         halving = {"parameters": {"X": {"range": [0, len(waiting)]}}, "metric": {"name": "loss"}, "halving": {"min_steps": 100}}
         given = JobSpec.model_validate(fields | {"success": {"steps": 900}, "sweep": halving})
-        state = SetState(len(waiting) + 1, len(waiting) + 1)
+        state = ExperimentState(len(waiting) + 1, len(waiting) + 1)
         sweep = Job("job-sweep", "sweep", given, JobState.RUNNING, "Training", "", NOW - 1e5, set_state=state)
         running[0] = replace(running[0], member_of=sweep.id, stop_at=100)
         waiting = [sweep, *(replace(job, state=JobState.SUSPENDED, member_of=sweep.id, step=100, stop_at=100) for job in waiting)]
     return replace(world, jobs=(*running, *waiting))
 
 
-def save_world(engine: Engine, world: World) -> None:
-    upgrade(engine)
+def save_world(engine: Engine, world: ClusterView) -> None:
+    upgrade_schema(engine)
     members = [
-        row(MEMBERS, Member(number, job.name, job.id, Status.ACTIVE if job.attempt else Status.SETTLED)) | {"set_id": job.member_of}
+        encode_row(MEMBERS, ExperimentMember(number, job.name, job.id, MemberStatus.ACTIVE if job.attempt else MemberStatus.SETTLED))
+        | {"set_id": job.member_of}
         for number, job in enumerate(job for job in world.jobs if job.member_of)
     ]
     records = {JOBS: world.jobs, ATTEMPTS: world.attempts.values(), PROJECT_TABLE: world.rules.projects.values()}
-    tables = {table: [row(table, record) for record in found] for table, found in records.items()} | {MEMBERS: members}
+    tables = {table: [encode_row(table, record) for record in found] for table, found in records.items()} | {MEMBERS: members}
     for table, rows in tables.items():
         for first in range(0, len(rows), 1000):
-            with writing(engine) as connection:
+            with write_transaction(engine) as connection:
                 connection.execute(insert(table), rows[first : first + 1000])
 
 
@@ -180,7 +181,9 @@ def measure_with_database(nodes: int, waiting: int, passes: int, url: str | None
         cluster: Any = StillCluster(world)
         clock: Any = SimpleNamespace(now=lambda: NOW + len(in_pass))
         leases, wake = SqlLeases(engine), threading.Event()
-        control = assemble(SqlStore(engine), cluster, cluster, clock, folder, wake, leases, "still", lambda make: (), sole=True)
+        control = assemble_control_plane(
+            SqlStore(engine), cluster, cluster, clock, folder, wake, leases, "still", lambda make: (), sole=True
+        )
         executed: list[str] = []
         event.listen(engine, "before_cursor_execute", lambda connection, cursor, statement, *rest: executed.append(statement))
         gc.freeze()

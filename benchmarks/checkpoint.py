@@ -34,7 +34,7 @@ from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
 from keepstep.snapshot.formats.slots import read_header, slot_path
 from workers.checkpoint.pinned_snapshots import PIECE_BYTES
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.writer import commit_checkpoint, write_share
 
 WARM_UP = 2  # rounds that do not count, until both slots have their memory
 CACHES = 64 << 20  # bytes; larger than most CPU caches
@@ -115,7 +115,7 @@ class Writes:
         url = str(self._storage / "job")
         begun = time.perf_counter()
         share = write_share(self._shm, url, self._step, attempt=0, generation=0, node_index=0, node_count=1, ranks=[0])
-        commit(url, "bench", 0, 0, self._step, 1, [share], started_at=begun, now=time.perf_counter())
+        commit_checkpoint(url, "bench", 0, 0, self._step, 1, [share], started_at=begun, now=time.perf_counter())
         seconds = time.perf_counter() - begun
         shutil.rmtree(url)
         return seconds

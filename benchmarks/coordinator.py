@@ -26,19 +26,19 @@ from unittest.mock import patch
 import ray
 from ray import cloudpickle
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import RankPhase, StepTimes
 from keepstep.snapshot.formats.slots import StoredSnapshot
-from workers.agent.coordinator_state import Kept
+from workers.agent.coordinator_state import CoordinatorBackup
 from workers.contract.agent_messages import AgentStatus, FetchStatus, HeldParity
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Timeouts
 from workers.contract.messages import NodePlace, RankReport, RankState, SafeSteps
-from workers.contract.orders import FetchParts, Keep, LaunchRanks, OpenRendezvous, PrepareFiles
+from workers.contract.orders import FetchParts, KeepState, LaunchRanks, OpenRendezvous, PrepareFiles
 from workers.contract.secrets import Secrets
 from workers.coordinator import actor, agents, checkpoint_listing
-from workers.coordinator.arguments import cut
+from workers.coordinator.arguments import split_arguments
 from workers.policy.model.actions import AllowRestore, StopRanks
-from workers.policy.model.saved_group import Found
+from workers.policy.model.saved_group import FollowResponse
 from workers.system import clock
 
 PER_NODE = 8
@@ -77,7 +77,7 @@ class Agent:
     """Answers as an agent does through Ray. Its ranks take one step a second, and have a large, sharded state."""
 
     def __init__(self, job: Job, place: NodePlace) -> None:
-        self.job, self.place, self.kept = job, place, Kept()
+        self.job, self.place, self.kept = job, place, CoordinatorBackup()
         self.version, self.term, self.generation, self.fenced, self.restored = 1, 0, -1, -1, 0
         self.started_at = 0.0
         self.ended_at: float | None = None
@@ -114,7 +114,7 @@ class Agent:
 
     def _follow(self, answer: asyncio.Future[Any], term: int) -> None:
         before, self.term = self.term, max(term, self.term)
-        self._answer(answer, lambda: Found(self.status(), before, self.kept.state, self.kept.stamp))
+        self._answer(answer, lambda: FollowResponse(self.status(), before, self.kept.state, self.kept.stamp))
 
     def _poll(self, answer: asyncio.Future[Any], term: int, version: int, heartbeat_s: float) -> None:
         self._waiting = [answer]
@@ -123,7 +123,7 @@ class Agent:
     def _apply(self, answer: asyncio.Future[Any], term: int, order: object, state: Any) -> None:
         self.kept = self.kept if state is None else self.kept.after(state)
         match order:
-            case Keep():
+            case KeepState():
                 self._answer(answer, lambda: None)
             case PrepareFiles():
                 self._answer(answer, tuple)
@@ -183,7 +183,7 @@ class Agent:
         return AgentStatus(
             index, f"{index:032x}", self.version, True, None, self.generation, stopped, tuple(self._rank(n, step, now) for n in numbers),
             held, {}, {}, {}, at=now, silent=dict.fromkeys(numbers, 0.1), idle=dict.fromkeys(numbers, 0.1), fenced=self.fenced,
-            lineup=self.job.spec.lineup_hash if stopped else None, inbox=InboxAddress(address, 4001, f"{index:032x}"), addresses=(address,),
+            lineup=self.job.spec.lineup_hash if stopped else None, inbox=PeerAddress(address, 4001, f"{index:032x}"), addresses=(address,),
             parity=tuple(HeldParity(at, self.job.spec.world_size, covers) for at in kept), fetch=self.fetch,
         )  # fmt: skip
 
@@ -232,7 +232,7 @@ class Job:
 
     def lead(self) -> None:
         """Start a coordinator. The previous one must have ended."""
-        self.coordinator = actor.Coordinator(*cut(self.spec, Secrets(), 1))
+        self.coordinator = actor.Coordinator(*split_arguments(self.spec, Secrets(), 1))
         self.coordinator.clock.reach(self.now())
         self.coordinator._tasks.append(asyncio.create_task(self._serve()))
 
@@ -298,7 +298,7 @@ async def _training(nodes: int, machine: Machine) -> AsyncIterator[Job]:
             patch.multiple(agents, **instead_of_ray),
             patch.object(actor, "copy_parent_settings"),
             patch.object(asyncio, "to_thread", _at_once),
-            patch.object(checkpoint_listing, "in_thread", _at_once),
+            patch.object(checkpoint_listing, "run_in_thread", _at_once),
         ):
             job.lead()
             try:

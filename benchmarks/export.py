@@ -13,8 +13,8 @@ import numpy as np
 
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.state.shards import sharded
-from workers.checkpoint.writer import commit, write_share
+from keepstep.state.shards import make_sharded_node
+from workers.checkpoint.writer import commit_checkpoint, write_share
 
 RANKS, COLUMNS = 2, 1024
 PEAK = "import atexit; atexit.register(lambda: print(open('/proc/self/status').read().partition('VmHWM:')[2].split()[0]))"  # KiB
@@ -26,10 +26,10 @@ def store(folder: Path, tensors: int, tensor_mib: int) -> str:
     shard = np.random.default_rng(0).random((rows, COLUMNS), np.float32)
     with tempfile.TemporaryDirectory(dir=folder) as slots:
         for rank in range(RANKS):
-            model = {f"w{i}": sharded((rows * RANKS, COLUMNS), ["S(0)"], (rows * rank, 0), shard) for i in range(tensors)}
+            model = {f"w{i}": make_sharded_node((rows * RANKS, COLUMNS), ["S(0)"], (rows * rank, 0), shard) for i in range(tensors)}
             SnapshotWriter(Path(slots), RankPosition(rank, RANKS, rank, RANKS, 0), 0).write(1, {}, {"parts": {"model": model}}, pin=False)
         share = write_share(Path(slots), str(folder), 1, 1, 0, 0, 1, range(RANKS))
-    return commit(str(folder), "job", 1, 0, 1, RANKS, [share], 0.0, 1.0).url
+    return commit_checkpoint(str(folder), "job", 1, 0, 1, RANKS, [share], 0.0, 1.0).url
 
 
 def measure(checkpoint: str, format: str) -> tuple[float, float]:

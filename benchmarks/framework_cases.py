@@ -13,7 +13,7 @@ from typing import Any
 
 from systems.system import SCRIPTS
 
-from keepstep.frameworks.registry import tf_config
+from keepstep.frameworks.registry import tf_config_variables
 
 EXAMPLE = Path(__file__).parents[1] / "examples" / "char_lm"
 
@@ -68,7 +68,7 @@ CASES: dict[str, Case | Relaunch] = {
     "backup_and_restore": Relaunch(
         "TensorFlow, BackupAndRestore every 100 steps",
         SCRIPTS / "with_backup.py",
-        env=lambda rank, ports: tf_config([f"127.0.0.1:{port}" for port in ports], rank),
+        env=lambda rank, ports: tf_config_variables([f"127.0.0.1:{port}" for port in ports], rank),
     ),
     "jax": Case("JAX", JAX, {"framework": "jax"}),
     "jax_no_cache": Case("JAX, no compilation cache", JAX, {"framework": "jax", "env": {"JAX_ENABLE_COMPILATION_CACHE": "false"}}),

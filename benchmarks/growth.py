@@ -114,7 +114,7 @@ def describe_size(paths: Iterable[Path]) -> str:
 
 
 def take_sample(folder: Path, done: int) -> Sample:
-    cluster = embedded_cluster.find(folder)
+    cluster = embedded_cluster.find_cluster(folder)
     assert cluster is not None
     marked = [process for process in psutil.process_iter() if read_variable(process.pid, CLUSTER_MARK) == cluster.id]
     least: dict[psutil.Process, Usage] = {}
@@ -128,7 +128,7 @@ def take_sample(folder: Path, done: int) -> Sample:
         "Ray's logs": Path(cluster.temp_dir).glob("ray/session_2*/logs/**/*"),
         "the server's logs": folder.glob("*.log*"),
         "database": folder.glob("*.db"),
-        "shared memory": cluster_record.shared_memory(cluster.id).rglob("*"),
+        "shared memory": cluster_record.cluster_shm_folder(cluster.id).rglob("*"),
     }
     return Sample(done, least, {name: describe_size(paths) for name, paths in files.items()})
 

@@ -23,7 +23,7 @@ import fsspec
 
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, InputSpec, Resources, RestartPolicy, Timeouts
 from workers.preparation.cache import NodeCache
-from workers.preparation.context import Preparation
+from workers.preparation.context import PreparationContext
 from workers.preparation.inputs import prepare_inputs
 
 SHAPES = ((2, 256), (64, 8), (500, 0.1))  # files, and MiB of each
@@ -55,7 +55,7 @@ def as_input(url: str, folder: Path) -> None:
     policies = CheckpointPolicy(None, None, 1, 1), RestartPolicy(0, 0, 1), Timeouts(600)
     resources, inputs = Resources(1, 1, 0, 1, None, 1), (InputSpec("data", url),)
     spec = GroupSpec("job", 1, "plain", None, ("true",), {}, (), resources, None, str(folder / "job"), *policies, inputs=inputs)
-    preparation = Preparation(spec, "node", folder, {}, {}, lambda: None)
+    preparation = PreparationContext(spec, "node", folder, {}, {}, lambda: None)
     preparation.cache = NodeCache(folder / "cache", 1 << 40)
     with contextlib.closing(preparation):
         prepare_inputs(preparation, is_first=True)

@@ -8,8 +8,8 @@ from pathlib import Path
 import torch
 from states import WIDTH, State, snapshots_of
 
-from keepstep.snapshot.formats.slots import unpin
-from workers.checkpoint.writer import commit, write_share
+from keepstep.snapshot.formats.slots import unpin_snapshots
+from workers.checkpoint.writer import commit_checkpoint, write_share
 
 ADAPTERS, ADAPTER_RANK = 28, 8
 FROZEN_LAYERS = 155
@@ -38,8 +38,8 @@ def measure(shm: Path, storage: Path) -> str:
             run.step()
             writer.pin_newest()
             share = write_share(shm, str(storage), run.steps, attempt=0, generation=0, node_index=0, node_count=1, ranks=[0])
-            commit(str(storage), "bench", 0, 0, run.steps, 1, [share], started_at=0, now=0)
-            unpin(shm, [0], run.steps)
+            commit_checkpoint(str(storage), "bench", 0, 0, run.steps, 1, [share], started_at=0, now=0)
+            unpin_snapshots(shm, [0], run.steps)
             stored.append(sum(file.stat().st_size for file in storage.rglob("*") if file.is_file()))
     rows = {"a snapshot": writer.bytes_written, "the first checkpoint": stored[0], "a later checkpoint": stored[1] - stored[0]}
     lines = [f"| {name} | {size / 1e6:.1f} | {size / state.changing:.2f} |" for name, size in rows.items()]

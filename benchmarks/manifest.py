@@ -25,21 +25,21 @@ from unittest.mock import patch
 
 import numpy as np
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.rank.stages.restore import resized
+from keepstep.rank.stages.restore import resize_stages
 from keepstep.snapshot.formats.checkpoint_format import FOLDER, MANIFEST, NodeShare, folder_name, rank_file
 from keepstep.snapshot.formats.slots import NOTHING, OWN_ONLY, read_header, slot_path
 from keepstep.snapshot.reading.reader import open_copies
-from keepstep.snapshot.reading.remote_shards import SUMMARY, Elsewhere
+from keepstep.snapshot.reading.remote_shards import SUMMARY, RemoteCopies
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.state.saved_arrays import Reads, loaded
-from keepstep.state.shards import SHARDED, Box, overlap, read_box, sharded
-from workers.checkpoint.catalog import catalog
-from workers.checkpoint.writer import commit, write_share
+from keepstep.state.saved_arrays import ReadBatch, load_tree
+from keepstep.state.shards import SHARDED, ShardBox, intersect_boxes, make_sharded_node, read_box
+from workers.checkpoint.catalog import list_checkpoints
+from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.replication import resize_shares
-from workers.replication.inbox import Inbox
-from workers.replication.peer_server import Port
+from workers.replication.inbox import SnapshotInbox
+from workers.replication.peer_server import PeerServer
 
 PER_NODE, BLOCKS = 8, 80
 WIDTH, KEYS, HIDDEN, WORDS = 8192, 1024, 28672, 128256
@@ -61,21 +61,21 @@ SHAPES |= {"model.embed_tokens": (WORDS, WIDTH), "model.norm": (WIDTH,), "lm_hea
 NARROW = {name: (rows, *(-(-each // WIDTH) for each in columns)) for name, (rows, *columns) in SHAPES.items()}
 
 
-def box_of(shape: tuple[int, ...], rank: int, ranks: int) -> Box:
+def box_of(shape: tuple[int, ...], rank: int, ranks: int) -> ShardBox:
     """Return a rank's rows, as ``fully_shard`` deals them out."""
     size = -(-shape[0] // ranks)
     start = min(rank * size, shape[0])
-    return Box((start, 0)[: len(shape)], (min(size, shape[0] - start), *shape[1:]))
+    return ShardBox((start, 0)[: len(shape)], (min(size, shape[0] - start), *shape[1:]))
 
 
-def values(box: Box) -> Any:
+def values(box: ShardBox) -> Any:
     """Each element is the number of its row."""
     return (np.ones(box.shape, np.float32).T * np.arange(box.offset[0], box.offset[0] + box.shape[0], dtype=np.float32)).T.copy()
 
 
 def state_of(rank: int, ranks: int) -> dict[str, Any]:
     def shard(shape: tuple[int, ...]) -> dict[str, Any]:
-        return sharded(shape, ["S(0)"], (box := box_of(shape, rank, ranks)).offset, values(box))
+        return make_sharded_node(shape, ["S(0)"], (box := box_of(shape, rank, ranks)).offset, values(box))
 
     moments = [{"step": np.ones((), np.float32), "exp_avg": shard(shape), "exp_avg_sq": shard(shape)} for shape in NARROW.values()]
     model = {f"{name}.weight": shard(shape) for name, shape in NARROW.items()}
@@ -101,9 +101,9 @@ def measure(storage: Path, ranks: int) -> dict[str, float]:
     """Commit a checkpoint of ``ranks``, a multiple of 8, in the empty folder ``storage``. Return the figures by name."""
     shares = list(shares_of(storage, ranks))
     begun = time.thread_time()
-    record = commit(str(storage), "job", 1, 0, 1, ranks, shares, 1.0, 2.0)
+    record = commit_checkpoint(str(storage), "job", 1, 0, 1, ranks, shares, 1.0, 2.0)
     committed = time.thread_time()
-    assert [found.record for found in catalog(str(storage))] == [record]
+    assert [found.record for found in list_checkpoints(str(storage))] == [record]
     listed = time.thread_time()
     return {
         "manifest, bytes per rank": Path(record.url, MANIFEST).stat().st_size / ranks,
@@ -118,7 +118,7 @@ def keep_old_ranks(nodes: list[Path], rank: int, ranks: int) -> tuple[dict[int, 
     """Fill the nodes for the new ``rank``. Return (the summary of each old rank, the seconds of CPU that a real one takes)."""
     shapes = list(dict.fromkeys(NARROW.values()))
     wanted = {shape: box_of(shape, rank, ranks - PER_NODE) for shape in shapes}
-    real = {rank, rank + 1} | {old for old in range(ranks) for shape in shapes if overlap(wanted[shape], box_of(shape, old, ranks))}
+    real = {rank, rank + 1} | {old for old in range(ranks) for shape in shapes if intersect_boxes(wanted[shape], box_of(shape, old, ranks))}
     summaries, spent = {}, 0.0
     for old in range(ranks):
         (folder := nodes[old * len(nodes) // ranks] / "old").mkdir(parents=True, exist_ok=True)
@@ -140,21 +140,21 @@ def restore(shm: Path, rank: int, ranks: int) -> int:
     """Read and check a new rank's rows of all arrays. Return the number of descriptions that this took."""
     described: list[None] = []
     state = open_copies(shm, "old", rank, ranks - PER_NODE, ranks, lambda: described.append(None))
-    parts = resized(state, rank, ranks - PER_NODE)[0][0].own.parts
+    parts = resize_stages(state, rank, ranks - PER_NODE)[0][0].own.parts
     moments = parts["optimizer"]["state"].values()
     nodes = [*parts["model"].values(), *(entry[key] for entry in moments for key in ("exp_avg", "exp_avg_sq"))]
     boxes = [box_of(tuple(node[SHARDED]), rank, ranks - PER_NODE) for node in nodes]
-    with Reads() as reads:
+    with ReadBatch() as reads:
         arrays = [read_box(reads, node, box, np.empty(box.shape, np.float32)) for node, box in zip(nodes, boxes, strict=True)]
     assert all(np.array_equal(array, values(box)) for array, box in zip(arrays, boxes, strict=True))
-    assert sum(loaded([entry["step"] for entry in moments])) == len(SHAPES)
+    assert sum(load_tree([entry["step"] for entry in moments])) == len(SHAPES)
     return len(described)
 
 
-def timed_resize(shm: Path, holders: list[InboxAddress], rank: int, ranks: int) -> dict[str, float]:
-    with closing(resize_shares.Relay(shm, holders, ranks)):
+def timed_resize(shm: Path, holders: list[PeerAddress], rank: int, ranks: int) -> dict[str, float]:
+    with closing(resize_shares.PieceRelay(shm, holders, ranks)):
         begun = time.process_time()
-        list(Elsewhere(shm, "old").ask([(0, *SUMMARY)]))
+        list(RemoteCopies(shm, "old").ask([(0, *SUMMARY)]))
         collecting, begun = time.process_time() - begun, time.thread_time()
         described = restore(shm, rank, ranks)
         restoring = time.thread_time() - begun
@@ -174,7 +174,7 @@ async def measure_resize(folder: Path, ranks: int) -> dict[str, float]:
     """Go from ``ranks``, a multiple of 8, to 8 fewer, in the empty ``folder``. Return the figures by name."""
     nodes, rank = [folder / f"node{index}" for index in range(ranks // PER_NODE - 1)], ranks // 2
     summaries, summary_s = keep_old_ranks(nodes, rank, ranks)
-    ports = [Port("127.0.0.1", Inbox().receive) for _ in nodes]
+    ports = [PeerServer("127.0.0.1", SnapshotInbox().receive) for _ in nodes]
     for port, shm in zip(ports, nodes, strict=True):
         resize_shares.serve_pieces(port, shm)
     serving = [asyncio.create_task(port.serve()) for port in ports]

@@ -13,15 +13,15 @@ from pydantic_core import to_json
 from simulated import GPUS, JOB_NODES, Cluster, spec
 from sqlalchemy import Connection, Table, insert, select, update
 
-from orchestrator.adapters.db.engine import open_engine, writing
-from orchestrator.adapters.db.rows import row
+from orchestrator.adapters.db.engine import open_engine, write_transaction
+from orchestrator.adapters.db.rows import encode_row
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOBS, MEMBERS, NODES, PERIODS
-from orchestrator.core.model.entities import Attempt, Checkpoint, Event, Job
-from orchestrator.core.model.experiment_state import Member, SetState, Status
-from orchestrator.core.model.periods import HOUR, Period, Share
+from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
+from orchestrator.core.model.experiment_state import ExperimentMember, ExperimentState, MemberStatus
+from orchestrator.core.model.periods import HOUR, HardwareShare, LedgerPeriod
 from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
+from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
 from orchestrator.core.nodes.records import DAY
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.sweep_values import member_spec
@@ -43,14 +43,14 @@ def add_past(url: str, storage: Path) -> str:
     jobs, attempts = store.open_jobs()
     *running, long = [job for job in jobs if job.id in attempts]
     _sicken(store)
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         ended = connection.execute(select(JOBS.c.id).where(JOBS.c.ended_at.is_not(None))).scalars()
         periods = [_hour(job_id, 1, 0) for job_id in ended] + [_hour(job.id, 1, n) for job in running for n in range(RUNNING_HOURS)]
         connection.execute(insert(PERIODS), periods)
         _insert(connection, INCIDENTS, [_incident(job, 1, n) for job in running for n in range(INCIDENTS_EACH)])
         for number, job in enumerate([*running, long]):
             with_goal = replace(job, spec=JobSpec.model_validate(spec(number) | {"success": {"steps": 2 * STEPS}}), step=STEPS)
-            connection.execute(update(JOBS).where(JOBS.c.id == job.id).values(row(JOBS, with_goal)))
+            connection.execute(update(JOBS).where(JOBS.c.id == job.id).values(encode_row(JOBS, with_goal)))
         _lengthen(connection, long, attempts[long.id])
         usage = Usage(40, 60, 900, tuple(GpuUsage(index, "NVIDIA H100", random.uniform(60, 100), 80, 70, 600) for index in range(GPUS)))
         connection.execute(update(NODES).values(usage=to_json(usage).decode()))
@@ -63,26 +63,28 @@ def add_sweep(url: str, members: int) -> str:
     """Add a sweep in which all members but the last one rest at the first rung. Return its id."""
     halving = {"parameters": {"X": {"range": [0, members]}}, "metric": {"name": "loss"}, "halving": {"min_steps": 100}}
     given = JobSpec.model_validate(spec(0) | {"name": "sweep", "success": {"steps": STEPS}, "sweep": halving})
-    state, at = SetState(members + 1, members, counts={JobState.SUSPENDED: members}), time.time() - HOUR
+    state, at = ExperimentState(members + 1, members, counts={JobState.SUSPENDED: members}), time.time() - HOUR
     sweep = Job(new_job_id(), given.name, given, JobState.RUNNING, "Training", "", at, started_at=at, set_state=state)
     jobs = [
         Job(new_job_id(), own.name, own, JobState.SUSPENDED, "AtRung", "", at, member_of=sweep.id, step=100, stop_at=100, attempt=1)
         for own in (member_spec(given, number) for number in range(members))
     ]
-    scored = (Member(number, job.name, job.id, Status.SETTLED, step=100, score=random.random()) for number, job in enumerate(jobs))
+    scored = (
+        ExperimentMember(number, job.name, job.id, MemberStatus.SETTLED, step=100, score=random.random()) for number, job in enumerate(jobs)
+    )
     engine = open_engine(url)
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         _insert(connection, JOBS, [sweep, *jobs])
-        events = (Event(job.id, at + n, "Failure", "a line of its history") for job in jobs for n in range(10))
-        connection.execute(insert(EVENTS), [row(EVENTS, event) | {"member_of": sweep.id} for event in events])
-        connection.execute(insert(MEMBERS), [row(MEMBERS, member) | {"set_id": sweep.id} for member in scored])
+        events = (JobEvent(job.id, at + n, "Failure", "a line of its history") for job in jobs for n in range(10))
+        connection.execute(insert(EVENTS), [encode_row(EVENTS, event) | {"member_of": sweep.id} for event in events])
+        connection.execute(insert(MEMBERS), [encode_row(MEMBERS, member) | {"set_id": sweep.id} for member in scored])
         connection.execute(insert(PERIODS), [_hour(job.id, 1, LONG_ATTEMPTS - 2) | {"member_of": sweep.id} for job in jobs])
     engine.dispose()
     return sweep.id
 
 
 def _insert(connection: Connection, table: Table, values: list[Any]) -> None:
-    connection.execute(insert(table), [row(table, value) for value in values])
+    connection.execute(insert(table), [encode_row(table, value) for value in values])
 
 
 def _at(hour: int) -> float:
@@ -90,8 +92,8 @@ def _at(hour: int) -> float:
 
 
 def _hour(job_id: str, attempt: int, number: int) -> dict[str, Any]:
-    period = Period(number, _at(number), (Share(JOB_NODES * GPUS, JOB_NODES * GPUS),), steps=STEPS // LONG_ATTEMPTS)
-    return row(PERIODS, period) | BUCKETS | {"job_id": job_id, "attempt": attempt, "name": job_id, "day": period.start // DAY * DAY}
+    period = LedgerPeriod(number, _at(number), (HardwareShare(JOB_NODES * GPUS, JOB_NODES * GPUS),), steps=STEPS // LONG_ATTEMPTS)
+    return encode_row(PERIODS, period) | BUCKETS | {"job_id": job_id, "attempt": attempt, "name": job_id, "day": period.start // DAY * DAY}
 
 
 def _incident(job: Job, attempt: int, hour: int) -> Incident:
@@ -111,8 +113,8 @@ def _lengthen(connection: Connection, job: Job, attempt: Attempt) -> None:
     lost = replace(attempt, state=AttemptState.ENDED, outcome=Outcome.LOST)
     _insert(connection, ATTEMPTS, [replace(lost, number=n + 1, created_at=_at(n), started_at=_at(n), ended_at=_at(n + 1)) for n in hours])
     _insert(connection, INCIDENTS, [_incident(job, n + 1, n) for n in hours])
-    _insert(connection, EVENTS, [Event(job.id, _at(n), "Progress", "a line of its history") for n in hours for _ in range(10)])
-    _insert(connection, CHECKPOINTS, [Checkpoint(job.id, n + 1, n, n, f"/step-{n}", 10**9, 16, 16, _at(n), 5.0) for n in hours])
+    _insert(connection, EVENTS, [JobEvent(job.id, _at(n), "Progress", "a line of its history") for n in hours for _ in range(10)])
+    _insert(connection, CHECKPOINTS, [TrackedCheckpoint(job.id, n + 1, n, n, f"/step-{n}", 10**9, 16, 16, _at(n), 5.0) for n in hours])
     connection.execute(insert(PERIODS), [_hour(job.id, n + 1, n) for n in hours])
 
 
@@ -123,7 +125,7 @@ def _sicken(store: SqlStore) -> None:
         Severity.CRITICAL, HealthAction.CORDON, "Reset the GPU or reboot the node when its jobs have ended.", latched=True,
     )  # fmt: skip
     reports = {node.name: HealthReport((fault,), "", now) for node in nodes[:SICK]}
-    store.nodes.save(plan_nodes(NodeWorld({}, nodes, reports=reports), now), None)
+    store.nodes.save(plan_nodes(NodePlanInput({}, nodes, reports=reports), now), None)
 
 
 def _write_files(storage: Path, job: Job) -> None:

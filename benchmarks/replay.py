@@ -13,22 +13,22 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from orchestrator.core.model.claims import Claim, Eviction, Remedy
+from orchestrator.core.model.claims import CapacityClaim, EvictionKind, PlannedEviction
 from orchestrator.core.model.node_labels import GPU_TYPE
 from orchestrator.core.model.resources import GPUS
-from orchestrator.core.model.workloads import LEVELS_S, Holder, Request, Rules
-from orchestrator.core.scheduling.pool import NodeRoom, Pool
-from orchestrator.core.scheduling.scheduler import Obstacle, Schedule, schedule
+from orchestrator.core.model.workloads import LEVELS_S, PlacementRequest, RunningJob, SchedulerConfig
+from orchestrator.core.scheduling.pool import NodeCapacity, NodePool
+from orchestrator.core.scheduling.scheduler import SchedulingObstacle, SchedulingResult, schedule_jobs
 
 
 @dataclass(eq=False)
 class Job:
     """``duration_s``: its run time at full size, without waits. The fields below it are the replay's."""
 
-    request: Request
+    request: PlacementRequest
     duration_s: float
     done_s: float = 0.0
-    holder: Holder | None = None
+    holder: RunningJob | None = None
     trains_from: float = math.inf
     ends_at: float = math.inf
     switching: bool = False
@@ -39,8 +39,8 @@ class Job:
     preemptions: int = 0
     first_start_at: float | None = None
     ended_at: float | None = None
-    claim: Claim | None = None
-    asks: Request | None = None
+    claim: CapacityClaim | None = None
+    asks: PlacementRequest | None = None
 
     @property
     def wait_s(self) -> float:
@@ -53,11 +53,11 @@ class Job:
 class Replay:
     """``tick_s``: the least time between two passes that nothing in the previous pass has caused."""
 
-    nodes: Sequence[NodeRoom]
-    rules: Rules
+    nodes: Sequence[NodeCapacity]
+    rules: SchedulerConfig
     switch_s: float = 20.0
     tick_s: float = 0.0
-    after_pass: Callable[[Replay, Schedule], None] | None = None
+    after_pass: Callable[[Replay, SchedulingResult], None] | None = None
     now: float = 0.0
     passes: int = 0
     wasted_gpu_s: float = 0.0
@@ -65,7 +65,7 @@ class Replay:
     running: dict[str, Job] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self._pool = Pool(self.nodes)
+        self._pool = NodePool(self.nodes)
         self._types = {node.id: node.labels.get(GPU_TYPE, "") for node in self.nodes if node.total[GPUS]}
         self._events: list[tuple[float, int, Callable[[], bool]]] = []
         self._numbers = itertools.count()
@@ -101,7 +101,7 @@ class Replay:
         job.holder, job.asks = job.holder and replace(job.holder, **standing), job.asks and replace(job.asks, **standing)
         return True
 
-    def _queue(self, job: Job, request: Request) -> bool:
+    def _queue(self, job: Job, request: PlacementRequest) -> bool:
         if job.holder is None:
             job.since = self.now
             for edge_s in (self.rules.max_wait_s / 2, self.rules.max_wait_s):
@@ -114,7 +114,7 @@ class Replay:
         self.passes += 1
         requests = [job.asks if job.claim is None else replace(job.asks, claim=job.claim) for job in self.asking.values() if job.asks]
         holders = [job.holder for job in self.running.values() if job.holder]
-        decided = schedule(requests, holders, self._pool.snapshot(), self._types, self.rules, self.now)
+        decided = schedule_jobs(requests, holders, self._pool.snapshot(), self._types, self.rules, self.now)
         self._keep_claims(decided)
         for job_id, nodes in decided.placed.items():
             self._give(self.asking.get(job_id) or self.running[job_id], nodes)
@@ -123,9 +123,9 @@ class Replay:
                 self._evict(eviction)
         if self.after_pass:
             self.after_pass(self, decided)
-        return Obstacle.NEXT_PASS in decided.obstacles.values()
+        return SchedulingObstacle.NEXT_PASS in decided.obstacles.values()
 
-    def _keep_claims(self, decided: Schedule) -> None:
+    def _keep_claims(self, decided: SchedulingResult) -> None:
         for job_id, job in self.asking.items():
             claim = decided.claims.get(job_id)
             if claim is not None and claim.due_at > self.now and (job.claim is None or job.claim.due_at != claim.due_at):
@@ -134,7 +134,9 @@ class Replay:
 
     def _give(self, job: Job, nodes: Sequence[str]) -> None:
         request = job.request
-        assert self._pool.take(request.need, len(nodes), among=self._pool.with_room(request.need) & self._pool.mask(nodes)), "no room"
+        assert self._pool.take(request.need, len(nodes), among=self._pool.nodes_with_capacity(request.need) & self._pool.mask(nodes)), (
+            "no room"
+        )
         asks, job.asks, job.claim = job.asks, None, None
         self.asking.pop(request.id, None)
         if job.holder is not None:
@@ -144,7 +146,7 @@ class Replay:
             return
         job.attempts, job.waited_s, job.since = job.attempts + 1, job.waited_s + self.now - job.since, self.now
         job.first_start_at = self.now if job.first_start_at is None else job.first_start_at
-        job.holder = Holder(
+        job.holder = RunningJob(
             id=request.id, need=request.need, project=request.project, priority=request.priority, created_at=request.created_at,
             **self._standing(job), preemptible=request.preemptible,
             nodes=tuple(nodes), attempt=job.attempts, switch_s=self.switch_s, moves=request.preemptible,
@@ -169,13 +171,13 @@ class Replay:
             need = request.need.on(request.need.selector.beside(holder.labels))
             self._queue(job, replace(request, need=need, nodes=request.nodes - size, fewest=1, barred=frozenset(holder.nodes)))
 
-    def _evict(self, eviction: Eviction) -> None:
+    def _evict(self, eviction: PlannedEviction) -> None:
         job = self.running.get(eviction.job_id)
         if job is None or job.holder is None or job.switching or job.holder.attempt != eviction.attempt:
             return
         if not set(eviction.nodes).isdisjoint(job.holder.nodes) and set(eviction.to) <= set(job.holder.nodes):
             job.preemptions += 1
-            self._switch(job, job.holder.nodes if eviction.remedy is Remedy.SUSPEND else eviction.nodes)
+            self._switch(job, job.holder.nodes if eviction.remedy is EvictionKind.SUSPEND else eviction.nodes)
 
     def _switch(self, job: Job, leaving: Sequence[str]) -> None:
         """Stop training, save, and then leave these nodes."""

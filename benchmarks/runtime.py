@@ -22,12 +22,12 @@ from systems.ray_train import RayTrain
 from systems.system import end_in_order
 from uv import find_uv_bin
 
-from orchestrator.core.lifecycle.group_spec import group_spec, roots
+from orchestrator.core.lifecycle.group_spec import build_group_spec, build_storage_layout
 from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.spec.job_spec import JobSpec
 from workers.preparation.cache import NodeCache
-from workers.preparation.context import Preparation
+from workers.preparation.context import PreparationContext
 from workers.preparation.node import prepare_node
 from workers.preparation.uv import index_variables
 
@@ -35,8 +35,8 @@ from workers.preparation.uv import index_variables
 def with_keepstep(folder: Path, packages: list[str]) -> None:
     spec = JobSpec.model_validate({"name": "bench", "framework": "plain", "command": ["true"], "runtime": {"packages": packages}})
     attempt = Attempt("bench", 1, AttemptState.PLANNED, (), 1, 0, 1, 0)
-    given = group_spec(Job("bench", "bench", spec, JobState.STARTING, "", "", 0), attempt, roots(str(folder)))
-    preparation = Preparation(given, "bench", folder, os.environ, {}, lambda: None)
+    given = build_group_spec(Job("bench", "bench", spec, JobState.STARTING, "", "", 0), attempt, build_storage_layout(str(folder)))
+    preparation = PreparationContext(given, "bench", folder, os.environ, {}, lambda: None)
     preparation.cache = NodeCache(folder / "cache", 1 << 40)
     prepare_node(preparation, is_first=True)
     preparation.close()

@@ -25,9 +25,9 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from benchmarks.replay import Job, Replay
 from orchestrator.core.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
-from orchestrator.core.model.resources import need_per_node, room
-from orchestrator.core.model.workloads import Request, Rules
-from orchestrator.core.scheduling.pool import NodeRoom
+from orchestrator.core.model.resources import make_capacity, node_requirements
+from orchestrator.core.model.workloads import PlacementRequest, SchedulerConfig
+from orchestrator.core.scheduling.pool import NodeCapacity
 from orchestrator.core.spec.sections import Resources
 
 NODE_GPUS = 8
@@ -64,17 +64,17 @@ def made_up(nodes: int, count: int, load: float = 0.75) -> list[Row]:
     return sorted(Row(dice.choice(bursts) + dice.expovariate(1 / 300), seconds, gpus, dice.choice("abc")) for seconds, gpus in jobs)
 
 
-def replay(rows: Sequence[Row], nodes: int, rules: Rules, switch_s: float) -> tuple[list[Job], Replay]:
+def replay(rows: Sequence[Row], nodes: int, rules: SchedulerConfig, switch_s: float) -> tuple[list[Job], Replay]:
     jobs = []
     for number, row in enumerate(rows):
-        need = need_per_node(Resources(gpus_per_node=math.ceil(row.gpus / row.nodes)))
+        need = node_requirements(Resources(gpus_per_node=math.ceil(row.gpus / row.nodes)))
         project = row.team if rules.projects else DEFAULT_PROJECT
-        request = Request(
+        request = PlacementRequest(
             id=f"{number:07}", need=need, project=project, created_at=row.submit_s, nodes=row.nodes, fewest=row.nodes, preemptible=True
         )
         jobs.append(Job(request, row.duration_s))
-    size = room(96, NODE_GPUS, 1024)
-    cluster = Replay([NodeRoom(f"n{number:04}", size, size) for number in range(nodes)], rules, switch_s, TICK_S)
+    size = make_capacity(96, NODE_GPUS, 1024)
+    cluster = Replay([NodeCapacity(f"n{number:04}", size, size) for number in range(nodes)], rules, switch_s, TICK_S)
     cluster.submit(jobs)
     cluster.run()
     return jobs, cluster
@@ -95,13 +95,13 @@ def figures(jobs: Sequence[Job], cluster: Replay) -> dict[str, Any]:
     }
 
 
-def by_team(rows: Sequence[Row], jobs: Sequence[Job], rules: Rules, switch_s: float) -> dict[str, dict[str, float]]:
+def by_team(rows: Sequence[Row], jobs: Sequence[Job], rules: SchedulerConfig, switch_s: float) -> dict[str, dict[str, float]]:
     """Return each team's mean wait, and what it would be alone on its quota, in the same order and without the jobs too large for that."""
     teams = {}
     for name, project in rules.projects.items():
         nodes = project.quota[ANY_TYPE] // NODE_GPUS
         if own := [(row, job) for row, job in zip(rows, jobs, strict=True) if row.team == name and row.nodes <= nodes]:
-            alone, _ = replay([row for row, _ in own], nodes, Rules(rules.order, rules.min_run_s, rules.max_wait_s), switch_s)
+            alone, _ = replay([row for row, _ in own], nodes, SchedulerConfig(rules.order, rules.min_run_s, rules.max_wait_s), switch_s)
             shared, fixed = (float(np.mean([job.wait_s for job in them])) / HOUR for them in ([job for _, job in own], alone))
             teams[name] = {"mean_wait_h": shared, "in_a_partition_h": fixed}
     return teams
@@ -120,14 +120,14 @@ def main() -> None:
     parser.add_argument("--order", choices=("fifo", "least_run_time"), default="fifo")
     parser.add_argument("--quotas", type=quotas, default={}, help="in nodes, such as a=20,b=11")
     parser.add_argument("--partitions", action="store_true", help="with --quotas: also replay each team alone on its quota")
-    parser.add_argument("--max-wait-hours", type=float, default=Rules.max_wait_s / HOUR)
+    parser.add_argument("--max-wait-hours", type=float, default=SchedulerConfig.max_wait_s / HOUR)
     parser.add_argument("--switch-s", type=float, default=20.0)
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     rows = read(args.trace) if args.trace else made_up(args.nodes, args.jobs)
     if not rows or max(row.nodes for row in rows) > args.nodes:
         parser.error(f"--nodes: the largest job needs {max(row.nodes for row in rows)} nodes" if rows else "there are no jobs")
-    rules, began = Rules(args.order, max_wait_s=args.max_wait_hours * HOUR, projects=args.quotas), time.process_time()
+    rules, began = SchedulerConfig(args.order, max_wait_s=args.max_wait_hours * HOUR, projects=args.quotas), time.process_time()
     jobs, cluster = replay(rows, args.nodes, rules, args.switch_s)
     result = figures(jobs, cluster) | {"cpu_s": time.process_time() - began}
     teams = by_team(rows, jobs, rules, args.switch_s) if args.partitions else {}

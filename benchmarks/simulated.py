@@ -26,18 +26,18 @@ from api.http import connections
 from api.server import serve
 from api.server.app import create_app
 from keepstep.protocol.report import RankPhase
-from orchestrator.adapters.db.engine import open_engine, writing
+from orchestrator.adapters.db.engine import open_engine, write_transaction
 from orchestrator.adapters.db.repositories.leases import SqlLeases
-from orchestrator.adapters.db.rows import row
-from orchestrator.adapters.db.schema import upgrade
+from orchestrator.adapters.db.rows import encode_row
+from orchestrator.adapters.db.schema import upgrade_schema
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, LABELS
-from orchestrator.bootstrap import assemble
+from orchestrator.bootstrap import assemble_control_plane
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model.entities import Attempt, Event, GroupView, Job, Node, NodeState, Presence
+from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Job, JobEvent, Node, NodeState
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.services.jobs.results.costs import Costs
+from orchestrator.services.jobs.results.costs import CostService
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import GroupEvent, GroupPhase, GroupReport, NodePlace, Outcome, RankReport, RankState
 from workers.contract.secrets import Secrets
@@ -63,7 +63,7 @@ class Cluster:
 
     def _view(self, key: Key) -> GroupView:
         nodes = self._groups.get(key)
-        return GroupView(Presence.ABSENT) if nodes is None else GroupView(Presence.PRESENT, _report(key, nodes, 1 + self._looks))
+        return GroupView(GroupPresence.ABSENT) if nodes is None else GroupView(GroupPresence.PRESENT, _report(key, nodes, 1 + self._looks))
 
     def existing(self) -> set[Key]:
         return set(self._groups)
@@ -122,7 +122,7 @@ def _report(key: Key, nodes: tuple[NodePlace, ...], look: int) -> GroupReport:
 def fill(url: str, ended: int, running: int, pending: int) -> None:
     """Fill the database with jobs in these states, and with matching histories."""
     engine = open_engine(url)
-    upgrade(engine)
+    upgrade_schema(engine)
     now = time.time()
     jobs = [_job(number, now - 1e6 + number) for number in range(ended + running + pending)]
     attempts: list[Attempt] = []
@@ -133,14 +133,14 @@ def fill(url: str, ended: int, running: int, pending: int) -> None:
         job = replace(jobs[ended + number], state=JobState.RUNNING, reason="Training", attempt=1, generation=0, step=1, started_at=now)
         jobs[ended + number] = job
         attempts.append(_attempt(job, number, AttemptState.ACTIVE))
-    events = [Event(job.id, job.created_at + n, "Submitted", f"line {n} of its history") for job in jobs for n in range(10)]
+    events = [JobEvent(job.id, job.created_at + n, "Submitted", f"line {n} of its history") for job in jobs for n in range(10)]
     labels = [{"job_id": job.id, "key": key, "value": text} for job in jobs for key, text in job.spec.labels.items()]
-    with writing(engine) as connection:
-        connection.execute(insert(JOBS), [row(JOBS, job) for job in jobs])
+    with write_transaction(engine) as connection:
+        connection.execute(insert(JOBS), [encode_row(JOBS, job) for job in jobs])
         connection.execute(insert(LABELS), labels)
         if attempts:
-            connection.execute(insert(ATTEMPTS), [row(ATTEMPTS, attempt) for attempt in attempts])
-        connection.execute(insert(EVENTS), [row(EVENTS, event) for event in events])
+            connection.execute(insert(ATTEMPTS), [encode_row(ATTEMPTS, attempt) for attempt in attempts])
+        connection.execute(insert(EVENTS), [encode_row(EVENTS, event) for event in events])
     engine.dispose()
 
 
@@ -227,13 +227,13 @@ def _serve(url: str, storage: str, full: bool, orders: Connection) -> None:
     store = SqlStore(engine)
     _, attempts = store.open_jobs()
     cluster = Cluster({(a.job_id, a.number): a.nodes for a in attempts.values()}, full=full)
-    costs = Costs(store, clock, [Price(gpu_hour=2.5, cpu_hour=0.04)])
-    control = assemble(
+    costs = CostService(store, clock, [Price(gpu_hour=2.5, cpu_hour=0.04)])
+    control = assemble_control_plane(
         store, cluster, cluster, clock, storage, threading.Event(), SqlLeases(engine), "simulated", lambda make: (), sole=True, costs=costs
     )
     control.leadership.beat()
     listener, up = socket.create_server(("127.0.0.1", 0)), threading.Event()
-    server = serve.Server(connections.config(create_app(control, TOKEN), timeout_keep_alive=60), up.set)
+    server = serve.HttpServer(connections.build_uvicorn_config(create_app(control, TOKEN), timeout_keep_alive=60), up.set)
     serve.stay_responsive()
     threading.Thread(target=lambda: asyncio.run(server.serve(sockets=[listener])), daemon=True).start()
     up.wait()

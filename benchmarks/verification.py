@@ -28,16 +28,16 @@ import torch
 from torch import nn
 
 from keepstep.data import Batches
-from keepstep.frameworks.pytorch.adapter import Torch
+from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.verification import StepVerdict, read_verdict
 from keepstep.run import Run
-from workers.metrics.loss_rises import RiseWatch
+from workers.metrics.loss_rises import LossRiseWatch
 from workers.metrics.recorder import FLUSH_S
 from workers.metrics.segment import MAX_POINTS
-from workers.metrics.series import from_values
+from workers.metrics.series import build_series
 from workers.policy.checkpoints.interval import FIRST_S
 
 TEXT = torch.tensor(list(" ".join(topics.values()).encode()))
@@ -71,7 +71,7 @@ def start_run(shm: Path, step: int = 0, every: str = "1") -> Run:
     if step:
         variables |= {"KEEPSTEP_GENERATION": "1", "KEEPSTEP_RESTORE": json.dumps({"step": step, "source": "memory"})}
     environment = read_environment(variables)
-    return Run(environment, Torch(environment.place, launched=False))
+    return Run(environment, TorchAdapter(environment.place, launched=False))
 
 
 class Training:
@@ -117,7 +117,7 @@ class Training:
             self.optimizer.zero_grad()
             self.schedule.step()
             self.run.step()
-        self.run._session.snapshots.land()
+        self.run._session.snapshots.wait_for_copy()
 
 
 def repeat_step(shm: Path, step: int, setup: Setup, fault: str, kernels: torch.Generator) -> StepVerdict:
@@ -168,7 +168,7 @@ def measure_cost(layers: int, every: str) -> tuple[dict[str, float], int]:
         model = nn.Sequential(*(nn.TransformerEncoderLayer(256, 4, 1024) for _ in range(layers))).to(run.device)
         optimizer = torch.optim.AdamW(model.parameters())
         run.restore(model=model, optimizer=optimizer, schedule=torch.optim.lr_scheduler.StepLR(optimizer, 10), data=Batches(100, 1))
-        snapshots, meter, rises = run._session.snapshots, CostMeter(), RiseWatch(0)
+        snapshots, meter, rises = run._session.snapshots, CostMeter(), LossRiseWatch(0)
         replica = snapshots._replica
         replica._place = replace(replica._place, world_size=2)  # a single rank has nothing to compare
         meter.watch("sketches", snapshots.verifier, "step_finished", "snapshot_begins")
@@ -186,7 +186,7 @@ def measure_cost(layers: int, every: str) -> tuple[dict[str, float], int]:
                 run.step(loss=1.0)
                 if run.steps % round(FLUSH_S / STEP_S) == 0:  # as an agent does, on average with half a segment
                     steps = run.steps + np.arange(MAX_POINTS / 2)
-                    meter.call("loss", rises.add, {"loss": from_values(steps, steps, 1 / steps)})
+                    meter.call("loss", rises.add, {"loss": build_series(steps, steps, 1 / steps)})
         shares = {label: seconds / COST_STEPS / STEP_S for label, seconds in meter.seconds.items()}
         meter.call("digest", replica._publish_live)
         assert replica._published is not None

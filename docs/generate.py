@@ -14,19 +14,23 @@ from typing import Any, get_args
 
 from typer.main import get_command
 
-from api.rest.docs import described
+from api.rest.docs import build_openapi
 from api.server.app import create_app
 from keepstep.cli.main import SECTIONS, add_server_commands, app
 from keepstep.patches import list_patches
-from keepstep.reasons import WARNINGS, Affects, EventReason, Reason
-from orchestrator.core.lifecycle.allowed_requests import TABLE, Effect, Standing
+from keepstep.reasons import WARNINGS, EventReason, Reason, WarningScope
+from orchestrator.core.lifecycle.allowed_requests import TABLE, EffectiveState, VerbEffect
 from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.core.spec.sections import Section, public_fields
+from orchestrator.core.spec.sections import SpecSection, public_fields
 from workers.system.clock import SteadyClock
 
 MARKED = re.compile(r"<!-- generated: (.+?) -->\n.*?<!-- end -->", re.DOTALL)
-DOUBTS = {Affects.EVERY_RESUME: "every resume is in doubt", Affects.ONE_RESUME: "one resume is in doubt", Affects.NO_RESUME: "yes"}
+DOUBTS = {
+    WarningScope.EVERY_RESUME: "every resume is in doubt",
+    WarningScope.ONE_RESUME: "one resume is in doubt",
+    WarningScope.NO_RESUME: "yes",
+}
 Blocks = Iterator[str]
 
 
@@ -46,11 +50,11 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join([f"| {' | '.join(columns)} |", "|---" * len(columns) + "|", *lines]) if lines else ""
 
 
-def job_spec(model: type[Section] = JobSpec, prefix: str = "") -> Blocks:
+def job_spec(model: type[SpecSection] = JobSpec, prefix: str = "") -> Blocks:
     rows, sections = [], []
     for name, field in public_fields(model).items():
         kinds = (field.annotation, *get_args(field.annotation))
-        section = next((kind for kind in kinds if inspect.isclass(kind) and issubclass(kind, Section)), None)
+        section = next((kind for kind in kinds if inspect.isclass(kind) and issubclass(kind, SpecSection)), None)
         default = "required" if field.is_required() else "" if field.default_factory else f"`{json.dumps(field.default)}`"
         rows.append((f"[`{prefix}{name}`](#{name})" if section else f"`{prefix}{name}`", default, prose(field.description)))
         sections += [(name, section)] if section else []
@@ -75,7 +79,7 @@ def members(enum: type[Enum], word: str) -> Blocks:
 
 
 def requests() -> Blocks:
-    cells = {at: [row[at] if isinstance(row[at], Effect) else f"`{row[at]}`" for row in TABLE.values()] for at in Standing}
+    cells = {at: [row[at] if isinstance(row[at], VerbEffect) else f"`{row[at]}`" for row in TABLE.values()] for at in EffectiveState}
     yield table(["state", *TABLE], [(at, *row) for at, row in cells.items()])
 
 
@@ -106,7 +110,7 @@ def command(name: str, found: Any) -> Blocks:
 
 def rest_api() -> Blocks:
     control: Any = SimpleNamespace(clock=SteadyClock(), store=SimpleNamespace(audit=None), users=None)  # it needs no database
-    document = described(create_app(control, "no token"))
+    document = build_openapi(create_app(control, "no token"))
     yield "## Calls"
     for path, calls in document["paths"].items():
         for method, call in calls.items():

@@ -13,11 +13,11 @@ from typing import Any
 
 import numpy as np
 
-from keepstep.snapshot.checkpoints.consolidation import Joiner
-from keepstep.snapshot.checkpoints.export import as_tensor, export, flat, target_of, with_arrays
+from keepstep.snapshot.checkpoints.consolidation import ShardJoiner
+from keepstep.snapshot.checkpoints.export import as_tensor, export_tree, iter_named_values, map_arrays, resolve_export_path
 from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning, StoredArray, StoredFiles
-from keepstep.snapshot.checkpoints.lora import lora_adapter
-from keepstep.state.saved_stages import unpack
+from keepstep.snapshot.checkpoints.lora import extract_lora_adapter
+from keepstep.state.saved_stages import unpack_stages
 from keepstep.state.sequences import unpack_sequences
 from keepstep.state.tree import StateError, numpy_type
 
@@ -57,7 +57,7 @@ class Checkpoint:
         self._files, self._rank = files, rank
         self.job_id, self.step, self.world_size = files.manifest.job_id, files.manifest.step, files.manifest.world_size
         shared, owns = files.trees()
-        by_rank = [unpack(self.step, shared, own) for own in owns]
+        by_rank = [unpack_stages(self.step, shared, own) for own in owns]
         self.stages, self.stage = len(by_rank[0][0]), by_rank[0][1] + 1 if stage is None else stage
         if not 1 <= self.stage <= self.stages:
             raise StateError(f"stage: this checkpoint has stages 1 to {self.stages}, not {stage}")
@@ -69,11 +69,11 @@ class Checkpoint:
     @_refuse_malformed()
     def read(self, part: str = "model") -> Any:
         """Return a whole part, as its ``state_dict`` was."""
-        return unpack_sequences(with_arrays(self._tree(part), self._array))
+        return unpack_sequences(map_arrays(self._tree(part), self._array))
 
     def items(self, part: str = "model") -> Iterator[tuple[str, Any]]:
         """Yield (dotted name, value) for a part. It reads one array at a time."""
-        return ((name, with_arrays(value, self._array)) for name, value in flat(self._named(part)))
+        return ((name, map_arrays(value, self._array)) for name, value in iter_named_values(self._named(part)))
 
     @_refuse_malformed()
     def export(self, path: str | os.PathLike[str], part: str = "model", format: str = "safetensors") -> Path:
@@ -81,8 +81,10 @@ class Checkpoint:
 
         "safetensors" writes the file ``path``, or PART.safetensors in it if it is a folder. "dcp" writes a folder for
         ``torch.distributed.checkpoint``, and needs PyTorch. "peft" writes a folder with the LoRA adapter, for ``from_pretrained``."""
-        target, tree = target_of(Path(path), part, format), self._named(part)
-        export(lora_adapter(tree, self._saved[0].own.lora.get(part)) if format == "peft" else tree, self._files.read, target, format)
+        target, tree = resolve_export_path(Path(path), part, format), self._named(part)
+        export_tree(
+            extract_lora_adapter(tree, self._saved[0].own.lora.get(part)) if format == "peft" else tree, self._files.read, target, format
+        )
         return target
 
     def _named(self, part: str) -> dict[Any, Any]:
@@ -96,7 +98,7 @@ class Checkpoint:
             raise StateError(f"part: {where} has no {part!r}. Choose one of: {', '.join(self.parts)}")
         if self._files.manifest.ruined:
             warnings.warn(f"NaN has ruined the checkpoint of step {self.step}. Use an earlier one", CheckpointWarning, stacklevel=1)
-        joiner = Joiner(self._rank, cache(self._files.digest))
+        joiner = ShardJoiner(self._rank, cache(self._files.digest))
         tree = joiner.part(part, self._saved)
         if names := joiner.differing:
             text = f"{len(names)} values of {part} differ between the ranks, such as {names[0] or part}"

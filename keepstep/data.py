@@ -14,15 +14,15 @@ import numpy as np
 
 from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.common.stopwatch import DATA_WAIT, STOPWATCH, timed
-from keepstep.dataloading.batch_tracker import EARLY, Feed
+from keepstep.dataloading.batch_tracker import EARLY, BatchTracker
 from keepstep.dataloading.sample_order import REPEATABLE
 from keepstep.dataloading.sources import BATCHES, LOADER, PREPARED, STATED_DEPTH
 from keepstep.protocol.rank_config import read_environment
-from keepstep.state.arrays import is_a
-from keepstep.state.tree import StateError, is_torch
+from keepstep.state.arrays import isinstance_by_name
+from keepstep.state.tree import StateError, is_torch_tensor
 
 if TYPE_CHECKING:
-    from keepstep.frameworks.pytorch.loaders.batches_loader import Loader
+    from keepstep.frameworks.pytorch.loaders.batches_loader import BatchesLoader
 
 __all__ = ["Batches", "mark_repeatable", "set_prefetch_depth", "timed"]
 
@@ -32,7 +32,7 @@ def set_prefetch_depth(data: Any, depth: int) -> None:
 
     ``data`` is the ``Batches`` or the loader that you then pass to ``run.restore``. Batches in the queue of another thread or in a
     loader's workers do not count. Raises ValueError."""
-    if not is_a(data, BATCHES, LOADER, *PREPARED):
+    if not isinstance_by_name(data, BATCHES, LOADER, *PREPARED):
         raise ValueError(f"data is a {type(data).__name__}, but must be the Batches or the loader that you pass to run.restore")
     if type(depth) is not int or depth < 0:
         raise ValueError(f"depth is {depth!r}, but must be a whole number of batches, 0 or more")
@@ -68,7 +68,7 @@ class Batches:
         self.batch_size, self.seed, self.shuffle = batch_size, seed, shuffle
         self._data = data
         self._epoch, self._batch = 0, 0  # of the next batch to hand out
-        self.feed: Feed | None = None  # from run.restore on
+        self.feed: BatchTracker | None = None  # from run.restore on
         self._before_feed = 0  # batches of all epochs that precede the feed's first one
         self._read_by_thread = False  # before run.restore
         self._counts_steps = False
@@ -86,9 +86,9 @@ class Batches:
     @property
     def epoch(self) -> int:
         """The epoch of the next batch, counted from 0."""
-        return self._position(Feed.passed)[0]
+        return self._position(BatchTracker.passed)[0]
 
-    def _position(self, count: Callable[[Feed], int]) -> tuple[int, int]:
+    def _position(self, count: Callable[[BatchTracker], int]) -> tuple[int, int]:
         if self.feed is None or self._counts_steps:
             return self._epoch, self._batch
         return divmod(self._before_feed + count(self.feed), len(self))
@@ -100,7 +100,7 @@ class Batches:
 
     def peek(self) -> Any:
         """Return the next batch without moving on."""
-        return _pick(self._data, self.samples(*self._position(Feed.used)))
+        return _pick(self._data, self.samples(*self._position(BatchTracker.used)))
 
     def __len__(self) -> int:
         """Batches per epoch."""
@@ -131,7 +131,7 @@ class Batches:
         if self.feed is not None:
             self.feed.end()
 
-    def follow(self, feed: Feed) -> Feed:
+    def follow(self, feed: BatchTracker) -> BatchTracker:
         """Report each batch to ``feed`` from now on. ``run.restore`` calls it."""
         self.feed, self._before_feed = feed, self._epoch * len(self) + self._batch
         if self._read_by_thread:
@@ -154,14 +154,14 @@ class Batches:
         finally:
             self.is_endless = False
 
-    def loader(self, dataset: Any, **options: Any) -> Loader:
+    def loader(self, dataset: Any, **options: Any) -> BatchesLoader:
         """Return a torch DataLoader that follows this object's order and position: ``for x, y in data.loader(dataset, num_workers=2):``.
 
         ``dataset`` must have as many samples as ``data``. ``options`` are passed to DataLoader. Batches that workers fetched ahead do not
         count as used. Raises ValueError naming the argument."""
-        from keepstep.frameworks.pytorch.loaders.batches_loader import Loader
+        from keepstep.frameworks.pytorch.loaders.batches_loader import BatchesLoader
 
-        return Loader(self, dataset, options)
+        return BatchesLoader(self, dataset, options)
 
     def dataset(self) -> Any:
         """Return a tf.data.Dataset for ``fit(data.dataset(), epochs=E, initial_epoch=data.epoch)``.
@@ -196,7 +196,7 @@ class Batches:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in samples of all ranks, and the settings that define the order."""
-        epoch, batch = self._position(Feed.used)
+        epoch, batch = self._position(BatchTracker.used)
         return {
             "epoch": epoch,
             "sample": batch * self.batch_size,
@@ -260,7 +260,7 @@ def _pick(data: Any, samples: Any) -> Any:
         return samples
     if isinstance(data, tuple):
         return tuple(_pick(array, samples) for array in data)
-    if is_torch(data):
+    if is_torch_tensor(data):
         import torch
 
         index = torch.from_numpy(samples)

@@ -165,7 +165,7 @@ class EventReason(StrEnum):
 COPIES_BLOCK = "From now on, KeepStep copies the state inside run.step, so snapshots pause training for longer or come less often"
 
 
-class Affects(Enum):
+class WarningScope(Enum):
     """Which resumes a warning puts in doubt."""
 
     EVERY_RESUME = auto()
@@ -174,28 +174,28 @@ class Affects(Enum):
 
 
 # Events that stay visible on the job and its incidents, also after it has succeeded.
-WARNINGS: dict[str, Affects] = {
-    EventReason.STATE_NOT_SAVED: Affects.EVERY_RESUME,
-    EventReason.STATE_CHANGED: Affects.EVERY_RESUME,
-    EventReason.LOOP_STARTS_OVER: Affects.EVERY_RESUME,
-    EventReason.RANKS_NOT_JOINED: Affects.EVERY_RESUME,
-    EventReason.RESUME_DIFFERS: Affects.ONE_RESUME,
-    EventReason.CURVE_JUMPED: Affects.ONE_RESUME,
-    EventReason.WORK_SKIPPED: Affects.ONE_RESUME,
-    EventReason.STARTED_OVER: Affects.NO_RESUME,
-    EventReason.SNAPSHOTS_DEGRADED: Affects.NO_RESUME,
-    EventReason.SAVING_OVERDUE: Affects.NO_RESUME,
-    EventReason.DIVERGED: Affects.NO_RESUME,
-    EventReason.REPLICAS_DIFFER: Affects.NO_RESUME,
-    EventReason.SLOWDOWN: Affects.NO_RESUME,
-    EventReason.RESIZE_REFUSED: Affects.NO_RESUME,
-    EventReason.STRANGER_CONNECTED: Affects.NO_RESUME,
-    EventReason.VARIABLE_IGNORED: Affects.NO_RESUME,
-    EventReason.GPU_IDLE: Affects.NO_RESUME,
-    EventReason.SECRET_NOT_MASKED: Affects.NO_RESUME,
-    EventReason.SCRIPT_NOT_FOUND: Affects.NO_RESUME,
-    EventReason.UNTESTED_VERSION: Affects.NO_RESUME,
-    EventReason.COST_UNKNOWN: Affects.NO_RESUME,
+WARNINGS: dict[str, WarningScope] = {
+    EventReason.STATE_NOT_SAVED: WarningScope.EVERY_RESUME,
+    EventReason.STATE_CHANGED: WarningScope.EVERY_RESUME,
+    EventReason.LOOP_STARTS_OVER: WarningScope.EVERY_RESUME,
+    EventReason.RANKS_NOT_JOINED: WarningScope.EVERY_RESUME,
+    EventReason.RESUME_DIFFERS: WarningScope.ONE_RESUME,
+    EventReason.CURVE_JUMPED: WarningScope.ONE_RESUME,
+    EventReason.WORK_SKIPPED: WarningScope.ONE_RESUME,
+    EventReason.STARTED_OVER: WarningScope.NO_RESUME,
+    EventReason.SNAPSHOTS_DEGRADED: WarningScope.NO_RESUME,
+    EventReason.SAVING_OVERDUE: WarningScope.NO_RESUME,
+    EventReason.DIVERGED: WarningScope.NO_RESUME,
+    EventReason.REPLICAS_DIFFER: WarningScope.NO_RESUME,
+    EventReason.SLOWDOWN: WarningScope.NO_RESUME,
+    EventReason.RESIZE_REFUSED: WarningScope.NO_RESUME,
+    EventReason.STRANGER_CONNECTED: WarningScope.NO_RESUME,
+    EventReason.VARIABLE_IGNORED: WarningScope.NO_RESUME,
+    EventReason.GPU_IDLE: WarningScope.NO_RESUME,
+    EventReason.SECRET_NOT_MASKED: WarningScope.NO_RESUME,
+    EventReason.SCRIPT_NOT_FOUND: WarningScope.NO_RESUME,
+    EventReason.UNTESTED_VERSION: WarningScope.NO_RESUME,
+    EventReason.COST_UNKNOWN: WarningScope.NO_RESUME,
 }
 # Warnings that may return for weeks, each time with other figures. The newest says the most.
 RECURRING = frozenset({EventReason.SAVING_OVERDUE, EventReason.DIVERGED, EventReason.REPLICAS_DIFFER, EventReason.SLOWDOWN})

@@ -23,24 +23,24 @@ from keepstep.common.exit_status import failure_callbacks
 from keepstep.common.protection_reports import COUNTING
 from keepstep.common.user_code import adopt_calling_package
 from keepstep.compat import call_after_fork
-from keepstep.dataloading.sources import PREFETCHING, PREPARED, position_of
-from keepstep.frameworks.base import Adapter
-from keepstep.frameworks.registry import adapter_of, framework_of
-from keepstep.frameworks.trials import fp32_problem, prepare_comparison, switches
-from keepstep.frameworks.versions import untested_libraries
+from keepstep.dataloading.sources import PREFETCHING, PREPARED, find_loader_position
+from keepstep.frameworks.base import FrameworkAdapter
+from keepstep.frameworks.registry import framework_of_strategy, load_adapter_class
+from keepstep.frameworks.trials import find_fp32_problem, prepare_comparison, switches
+from keepstep.frameworks.versions import find_untested_libraries
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig, read_environment
 from keepstep.protocol.report import RankPhase
-from keepstep.protocol.roles import serves
+from keepstep.protocol.roles import is_serving_role
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.claim import RIVAL, claim
-from keepstep.rank.concurrent_trainings import mark_rival
-from keepstep.rank.session import Session
+from keepstep.rank.claim import RIVAL, claim_rank
+from keepstep.rank.concurrent_trainings import mark_secondary_training
+from keepstep.rank.session import RankSession
 from keepstep.rank.step_down import step_down
 from keepstep.reasons import EventReason
-from keepstep.state.arrays import is_a
-from keepstep.state.parts import replaces
+from keepstep.state.arrays import isinstance_by_name
+from keepstep.state.parts import is_new_state
 from keepstep.state.tree import StateError
 
 _RESERVED = ("step", "source")
@@ -53,11 +53,11 @@ class Run:
     a tf.distribute strategy or None.
     """
 
-    def __init__(self, environment: RankConfig, framework: Adapter) -> None:
+    def __init__(self, environment: RankConfig, framework: FrameworkAdapter) -> None:
         place = environment.place
         self.rank, self.world_size, self.local_rank = place.rank, place.world_size, place.local_rank
         self.device, self.strategy = framework.device, framework.strategy
-        self._session = Session(environment, framework)
+        self._session = RankSession(environment, framework)
         self._step_seconds = 0.0
 
     @property
@@ -109,7 +109,7 @@ class Run:
             raise StateError(f"restore: a part cannot be named {clash[0]!r}, because the result uses that name. Choose another name")
         _warn_about_versions(session.environment)  # DeepSpeed starts after keepstep.start()
         for part in parts.values():
-            if is_a(part, *PREPARED) and not position_of(part):
+            if isinstance_by_name(part, *PREPARED) and not find_loader_position(part):
                 from keepstep.frameworks.pytorch.loaders.accelerate_loader import PreparedPosition
 
                 PreparedPosition(self, part)
@@ -164,7 +164,7 @@ class Run:
 class TrialRun(Run):
     """Logs fingerprints, pauses where the trial is to be disturbed, and ends the script after the trial's last step."""
 
-    def __init__(self, environment: RankConfig, framework: Adapter, may_seed: bool) -> None:
+    def __init__(self, environment: RankConfig, framework: FrameworkAdapter, may_seed: bool) -> None:
         super().__init__(environment, framework)
         assert environment.trial is not None
         self._trial = trial = environment.trial
@@ -185,10 +185,10 @@ class TrialRun(Run):
             os.kill(os.getpid(), signal.SIGKILL)
         stage = self._session.stage
         parts = stage.parts
-        metrics = {name: value for name, value in values.items() if name not in parts or not replaces(value, parts[name])}
+        metrics = {name: value for name, value in values.items() if name not in parts or not is_new_state(value, parts[name])}
         super().step(**values)
         step = self.job_steps
-        if self._checks_fp32 and (problem := fp32_problem(stage.parts)):
+        if self._checks_fp32 and (problem := find_fp32_problem(stage.parts)):
             self._session.warn(EventReason.FP32_NOT_FORCED, "", problem)
         self._checks_fp32 = False
         if self._trial.fingerprints and step <= self._trial.last_step:
@@ -200,7 +200,7 @@ class TrialRun(Run):
 
     def _log_fingerprints(self, step: int, metrics: dict[str, Any]) -> None:
         # Only trials pay for this import.
-        from keepstep.rank.reporting.fingerprints import fingerprints, to_lines
+        from keepstep.rank.reporting.fingerprints import fingerprint_state, format_fingerprints
 
         stage = self._session.stage
         trees: list[tuple[str, Any]] = []
@@ -210,7 +210,7 @@ class TrialRun(Run):
             trees = [*shared.items(), *own.parts.items(), ("random", own.random), ("attached", attached)]
         numbers = {name: float(value.item() if hasattr(value, "item") else value) for name, value in metrics.items()}
         folders = [os.environ[name] for name in ("KEEPSTEP_JOB_ID", "TMPDIR") if os.environ.get(name)]
-        for line in to_lines(step, fingerprints(trees, numbers, [*folders, os.getcwd()])):
+        for line in format_fingerprints(step, fingerprint_state(trees, numbers, [*folders, os.getcwd()])):
             os.write(2, line.encode())  # scripts replace sys.stderr, for example to silence all ranks but one
 
     def _wait_for_signal(self) -> None:
@@ -237,26 +237,26 @@ def start(framework: str | None = None, strategy: str | None = None) -> Run:
     return started_by_script
 
 
-def _start(framework: str | None, strategy: str | None, may_seed: bool, adapter: type[Adapter] | None = None) -> Run:
+def _start(framework: str | None, strategy: str | None, may_seed: bool, adapter: type[FrameworkAdapter] | None = None) -> Run:
     global _started
     if _started is not None:
         _started._session.end_stage()
         return _started
     environment = read_environment()
-    if mismatch := claim(environment):
+    if mismatch := claim_rank(environment):
         if mismatch is RIVAL:
-            mark_rival()
+            mark_secondary_training()
         step_down(mismatch)
         environment = read_environment({name: value for name, value in os.environ.items() if not name.startswith("KEEPSTEP_")})
     if strategy is not None:
-        framework = framework_of(strategy)
+        framework = framework_of_strategy(strategy)
         is_same = environment.strategy == strategy or {environment.strategy, strategy} == {"auto", "ddp"}
         if environment.shm and not is_same:
             raise RuntimeError(f"keepstep.start: this script needs `framework: {framework}` and `strategy: {strategy}` in the job spec")
         environment = replace(environment, strategy=strategy)
-    adapter = adapter or adapter_of(framework or environment.framework, environment.strategy)
+    adapter = adapter or load_adapter_class(framework or environment.framework, environment.strategy)
     _warn_about_versions(environment)  # before the first call that such a version may break
-    if serves(environment.role):
+    if is_serving_role(environment.role):
         server = adapter.serve(environment)  # it runs as long as this reference exists
         if server is not None:
             _serve(environment)
@@ -272,7 +272,7 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool, adapter:
 
 
 def _warn_about_versions(environment: RankConfig) -> None:
-    for text in sorted(set(untested_libraries()) - _untested) if environment.place.rank == 0 else ():
+    for text in sorted(set(find_untested_libraries()) - _untested) if environment.place.rank == 0 else ():
         _untested.add(text)
         print(f"keepstep: {text}", file=sys.stderr, flush=True)
         if environment.shm:
@@ -299,7 +299,7 @@ started_by_script: Run | None = None  # None if only a callback has started it
 _untested: set[str] = set()  # warnings that were given
 
 
-def current_or_start(framework: str, adapter: type[Adapter] | None = None) -> Run:
+def current_or_start(framework: str, adapter: type[FrameworkAdapter] | None = None) -> Run:
     """Return this process's run, and start it unless the script has. For integrations with training loops."""
     run = _started or _start(framework, None, may_seed=False, adapter=adapter)  # by now, the script has set its own seeds
     run._session.is_unasked = started_by_script is None

@@ -4,9 +4,9 @@ from typing import Any
 
 from transformers import trainer as library
 
-from keepstep.integrations.trainers.support import in_job
+from keepstep.integrations.trainers.support import is_in_job
 from keepstep.integrations.transformers.callback import PartsCallback
-from keepstep.integrations.transformers.entry import install
+from keepstep.integrations.transformers.entry import hook_trainer
 
 
 class KeepStep(PartsCallback):
@@ -17,5 +17,5 @@ class KeepStep(PartsCallback):
 
     def __init__(self, **parts: Any) -> None:
         self.parts = parts
-        if in_job():
-            install(library)  # in case the script has left the job's hooks behind
+        if is_in_job():
+            hook_trainer(library)  # in case the script has left the job's hooks behind

@@ -21,23 +21,23 @@ from orchestrator import maintenance
 from orchestrator.adapters.db import schema
 from orchestrator.adapters.db.database_copy import backup_file, copy_database
 from orchestrator.adapters.db.engine import sqlite_path
-from orchestrator.adapters.db.repositories.leases import OtherServer, SqlLeases, only_server
+from orchestrator.adapters.db.repositories.leases import DatabaseInUseError, SqlLeases, lock_sqlite_file
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.location_check import require_files
 from orchestrator.errors import Unavailable
-from orchestrator.services.jobs.backup_catch_up import Findings, update_from_storage
-from orchestrator.settings import Settings
+from orchestrator.services.jobs.backup_catch_up import BackupReconciliation, update_from_storage
+from orchestrator.settings import ServerSettings
 from workers.storage.folders import sync_folder
 
 
-def back_up(settings: Settings, file: Path) -> int:
+def back_up_database(settings: ServerSettings, file: Path) -> int:
     """Write the database to a new ``file`` that only you can read. Return the number of rows. Raises SettingsError, Unavailable."""
     exists = SettingsError(f"FILE: {file} already exists; choose a new name, so that the older backup stays")
     if os.path.lexists(file):
         raise exists
     if not maintenance.database_exists(settings):
         raise SettingsError(f"no database found at {settings.database_url}; check --state-dir and KEEPSTEP_DATABASE_URL")
-    with maintenance.database(settings.database_url) as source, _temporary(file) as partial:
+    with maintenance.open_database(settings.database_url) as source, _temporary_file(file) as partial:
         try:
             with backup_file(partial, "rw") as target:
                 rows = copy_database(source, target)
@@ -52,21 +52,21 @@ def back_up(settings: Settings, file: Path) -> int:
     return rows
 
 
-def restore(settings: Settings, file: Path, force: bool) -> tuple[Findings, str | None]:
+def restore_database(settings: ServerSettings, file: Path, force: bool) -> tuple[BackupReconciliation, str | None]:
     """Make the backup in ``file`` the database, and upgrade it. Raises SettingsError, Unavailable.
 
     PostgreSQL must be empty. ``force``: replace a SQLite database. The second result is the folder that then holds the old one."""
     path = sqlite_path(settings.database_url)
-    with _no_server(settings), _temporary(path or settings.state_dir / "restored.db") as partial:
+    with _no_server(settings), _temporary_file(path or settings.state_dir / "restored.db") as partial:
         if path is not None and path.exists() and not force:
             raise SettingsError(f"{path} already exists; add --force to replace it with the backup. KeepStep keeps the old file")
-        with maintenance.database(URL.create("sqlite", database=str(partial))) as staged:
+        with maintenance.open_database(URL.create("sqlite", database=str(partial))) as staged:
             fence = _load(file, staged)
             require_files(SqlStore(staged), settings.storage)
             try:
                 found = update_from_storage(SqlStore(staged), settings.storage, fence)
                 if path is None:
-                    with maintenance.database(settings.database_url) as target:
+                    with maintenance.open_database(settings.database_url) as target:
                         copy_database(staged, target)
             except SettingsError:
                 raise
@@ -84,10 +84,10 @@ def _load(file: Path, staged: Engine) -> int:
             if (found := connection.execute(text("PRAGMA integrity_check(1)")).scalar()) != "ok":
                 raise SettingsError(f"FILE: {file} is damaged ({found}); use another backup")
             copy_database(source, staged)
-        schema.upgrade(staged)
+        schema.upgrade_schema(staged)
         # Coordinators refuse a fence below the newest that they saw. That one is lost, but fences grow more slowly than milliseconds.
         return SqlLeases(staged).reset(at_least=int(time.time() * 1000))
-    except (SQLAlchemyError, CommandError, Unavailable, schema.SchemaTooOld) as error:
+    except (SQLAlchemyError, CommandError, Unavailable, schema.SchemaTooOldError) as error:
         raise SettingsError(f"FILE: cannot load {file} as a backup ({_cause(error)}); use one that `keepstep db backup` wrote") from error
 
 
@@ -110,18 +110,18 @@ def _replace(path: Path, new: Path) -> str | None:
 
 
 @contextmanager
-def _no_server(settings: Settings) -> Iterator[None]:
+def _no_server(settings: ServerSettings) -> Iterator[None]:
     if settings.database_url.startswith("sqlite") and sqlite_path(settings.database_url) is None:
         raise SettingsError("database_url: a database in memory would not keep the backup; name a file")
     try:
-        with only_server(settings.database_url):
+        with lock_sqlite_file(settings.database_url):
             yield
-    except OtherServer:
+    except DatabaseInUseError:
         raise SettingsError("a server uses this database; stop it with `keepstep down`, then restore") from None
 
 
 @contextmanager
-def _temporary(beside: Path) -> Iterator[Path]:
+def _temporary_file(beside: Path) -> Iterator[Path]:
     """Yield an empty, private file that can be renamed to ``beside``. Raises SettingsError."""
     try:
         with tempfile.TemporaryDirectory(prefix=f".{beside.name}.", dir=beside.parent) as folder:

@@ -12,65 +12,65 @@ from functools import partial
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.db.engine import FAILURES, open_engine
-from orchestrator.adapters.db.repositories.leases import SqlLeases, only_server
+from orchestrator.adapters.db.repositories.leases import SqlLeases, lock_sqlite_file
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.wakeups import listening
+from orchestrator.adapters.db.wakeups import listen_for_wakeups
 from orchestrator.adapters.ray.cluster.embedded_cluster import EmbeddedCluster
-from orchestrator.adapters.ray.connection import ClusterProvider, connected
-from orchestrator.adapters.ray.existing_cluster import Existing
-from orchestrator.adapters.ray.monitor_client import monitors_of
-from orchestrator.adapters.storage.access import close_storage
-from orchestrator.adapters.storage.bundles import Bundles
+from orchestrator.adapters.ray.connection import ClusterProvider, connect_cluster
+from orchestrator.adapters.ray.existing_cluster import ExistingCluster
+from orchestrator.adapters.ray.monitor_client import make_monitor_client
+from orchestrator.adapters.storage.access import restrict_storage
+from orchestrator.adapters.storage.bundles import BundleStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.storage.location_check import require_home, require_marker
 from orchestrator.adapters.storage.node_proofs import NodeProofs
-from orchestrator.adapters.storage.uploads import Uploads
+from orchestrator.adapters.storage.uploads import UploadStore
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.access.isolation import DEFAULT_UIDS
 from orchestrator.core.access.user_limits import UserLimits
-from orchestrator.core.lease import Lease, foreign
-from orchestrator.core.lifecycle.group_spec import Roots, bundle_url, roots
-from orchestrator.core.model.workloads import Rules
+from orchestrator.core.lease import LeaderLease, is_foreign_lease
+from orchestrator.core.lifecycle.group_spec import StorageLayout, build_storage_layout, bundle_url
+from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.loop.cost_pass import CostPass
-from orchestrator.loop.experiment_loop import SetLoop
-from orchestrator.loop.leadership import Leadership
+from orchestrator.loop.experiment_loop import ExperimentLoop
+from orchestrator.loop.leadership import LeaderElector
 from orchestrator.loop.node_pass import NodePass
-from orchestrator.loop.reconciler import Reconciler, Work
+from orchestrator.loop.reconciler import Reconciler, ReconcilerStats
 from orchestrator.loop.warm_up_pass import WarmUpPass
 from orchestrator.maintenance import replace_old_cluster, require_schema, upgrade_database
-from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes, StorageProofs, WarmUps
+from orchestrator.ports import GroupBackend, LeaseStore, MonitorBackend, NodeBackend, StorageProofs, WallClock, WarmUpBackend
 from orchestrator.principal import Principal
-from orchestrator.roles import Role
+from orchestrator.roles import ServerRole
 from orchestrator.saved_options import load_storage
 from orchestrator.services.accounts.job_users import JobUsers
-from orchestrator.services.accounts.ownership import Ownership
+from orchestrator.services.accounts.ownership import OwnershipService
 from orchestrator.services.accounts.project_users import ProjectUsers
-from orchestrator.services.accounts.projects import Projects
+from orchestrator.services.accounts.projects import ProjectService
 from orchestrator.services.accounts.storage_quota import StorageQuota
-from orchestrator.services.accounts.users import Users
+from orchestrator.services.accounts.users import UserService
 from orchestrator.services.group_stopwatch import RemoteClock
-from orchestrator.services.jobs.checkpoint_inventory import Inventory
+from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from orchestrator.services.jobs.checkpoints import CheckpointService
 from orchestrator.services.jobs.deletion import DeletionService
 from orchestrator.services.jobs.drills import DrillService
-from orchestrator.services.jobs.experiments import Reports
+from orchestrator.services.jobs.experiments import ReportService
 from orchestrator.services.jobs.inputs import InputChecks
-from orchestrator.services.jobs.live_inspection import Live
+from orchestrator.services.jobs.live_inspection import LiveJobService
 from orchestrator.services.jobs.planning import JobPlanner
-from orchestrator.services.jobs.profiles import Profiles
+from orchestrator.services.jobs.profiles import ProfileService
 from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.results.costs import Costs
-from orchestrator.services.jobs.results.measurements import Measurements
-from orchestrator.services.jobs.retention import Retention
-from orchestrator.services.jobs.service import Service
+from orchestrator.services.jobs.results.costs import CostService
+from orchestrator.services.jobs.results.measurements import MeasurementReader
+from orchestrator.services.jobs.retention import RetentionLoop
+from orchestrator.services.jobs.service import JobService
 from orchestrator.services.jobs.submission import SubmissionService
 from orchestrator.services.jobs.validation import SpecValidator
 from orchestrator.services.node_service import NodeService
-from orchestrator.services.notifications.dispatcher import Courier
-from orchestrator.services.notifications.receivers import Targets
-from orchestrator.services.observer import Observer
+from orchestrator.services.notifications.dispatcher import NotificationDispatcher
+from orchestrator.services.notifications.receivers import ReceiverService
+from orchestrator.services.observer import ClusterObserver
 from orchestrator.services.secrets import JobSecrets
-from orchestrator.settings import Settings, cluster_name, secrets_keys
+from orchestrator.settings import ServerSettings, cluster_name, secrets_keys
 from orchestrator.storage_move import adopt_storage
 from orchestrator.use_cases import UseCases
 from workers.storage.confinement import acting_as_job_users
@@ -80,10 +80,10 @@ STOP_S = 5.0  # for the current reconciler pass, which may be waiting for Ray
 
 
 @dataclass(frozen=True)
-class Control:
+class ControlPlane:
     """The parts of a running server. Routes get only its ``use_cases``. ``reconciler``: None if it runs in another process."""
 
-    service: Service
+    service: JobService
     validator: SpecValidator
     submission: SubmissionService
     planner: JobPlanner
@@ -93,20 +93,20 @@ class Control:
     references: DataReferences
     nodes: NodeService
     reconciler: Reconciler | None
-    leadership: Leadership
-    leases: Leases
+    leadership: LeaderElector
+    leases: LeaseStore
     store: SqlStore
-    bundles: Bundles
-    roots: Roots
-    clock: Clock
-    costs: Costs
-    profiles: Profiles
-    groups: Groups
-    users: Users
-    projects: Projects
-    reports: Reports
-    set_loop: SetLoop
-    targets: Targets
+    bundles: BundleStore
+    roots: StorageLayout
+    clock: WallClock
+    costs: CostService
+    profiles: ProfileService
+    groups: GroupBackend
+    users: UserService
+    projects: ProjectService
+    reports: ReportService
+    set_loop: ExperimentLoop
+    targets: ReceiverService
     cluster_problem: Callable[[], str | None] = lambda: None  # why this server is not connected to Ray; None: it is
     _leader_clock: RemoteClock = field(default_factory=RemoteClock)
 
@@ -136,10 +136,10 @@ class Control:
             clock=self.clock,
             status=self,
             use_ticket=self.store.use_ticket,
-            live=Live(service, self.groups, self.clock),
+            live=LiveJobService(service, self.groups, self.clock),
             users=self.users.acting_for(principal),
             projects=self.projects.acting_for(principal),
-            ownership=Ownership(self.store.projects).acting_for(principal),
+            ownership=OwnershipService(self.store.projects).acting_for(principal),
             audit=self.store.audit.page,
             reports=self.reports,
             targets=self.targets.acting_for(principal),
@@ -153,7 +153,7 @@ class Control:
             return self._leader_clock.age(self.leases.lease().passed_at, self.clock.now())
         return None if work.last_pass_at is None else max(0.0, self.clock.now() - work.last_pass_at)
 
-    def work(self) -> Work | None:
+    def work(self) -> ReconcilerStats | None:
         """Return the statistics of this process's reconciler; None: it has no reconciler."""
         return None if self.reconciler is None else self.reconciler.work
 
@@ -167,42 +167,42 @@ class Control:
         return FAILURES["unavailable"]
 
 
-def assemble(
+def assemble_control_plane(
     store: SqlStore,
-    groups: Groups,
-    nodes: Nodes,
-    clock: Clock,
+    groups: GroupBackend,
+    nodes: NodeBackend,
+    clock: WallClock,
     storage: str,
     wake: threading.Event,
-    leases: Leases,
+    leases: LeaseStore,
     cluster: str,
     keys: Callable[[bool], Sequence[str]],
     *,
     sole: bool,
     ranks_may_outlive_ray: bool = False,
-    monitors: Monitors | None = None,
+    monitors: MonitorBackend | None = None,
     proofs: StorageProofs | None = None,
-    warm_ups: WarmUps | None = None,
+    warm_ups: WarmUpBackend | None = None,
     warm_frameworks: Sequence[str] = (),
-    costs: Costs | None = None,
-    rules: Rules | None = None,
+    costs: CostService | None = None,
+    rules: SchedulerConfig | None = None,
     user_limits: UserLimits | None = None,
     closed: Sequence[str] = (),
     webhook_url: str | None = None,
     uids: range = DEFAULT_UIDS,
     isolate_admins: bool = False,
-) -> Control:
+) -> ControlPlane:
     """Create a server's parts without starting them. ``wake``: starts the next reconciler pass. ``cluster``: name of the Ray cluster.
     ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer. ``closed``: see SpecValidator."""
     secrets = JobSecrets(store, FernetVault(keys))
-    places = roots(storage)
-    bundles = Bundles(places.bundles, lambda: require_marker(store, storage))
+    places = build_storage_layout(storage)
+    bundles = BundleStore(places.bundles, lambda: require_marker(store, storage))
     folder_of = places.folder_of
-    stored, costs = StoredCheckpoints(lambda: require_marker(store, storage)), costs or Costs(store, clock)
-    inventory = Inventory(store, stored, folder_of)
+    stored, costs = StoredCheckpoints(lambda: require_marker(store, storage)), costs or CostService(store, clock)
+    inventory = InventoryUpdater(store, stored, folder_of)
     unix_users = ProjectUsers(store, places, uids, isolate_admins)
     references = DataReferences(store, places)
-    service = Service(store, clock, wake, secrets, costs, stored, folder_of)
+    service = JobService(store, clock, wake, secrets, costs, stored, folder_of)
     validator = SpecValidator(
         store,
         clock,
@@ -227,19 +227,31 @@ def assemble(
         user_limits=user_limits,
         choose_user=unix_users.choose_user,
     )
-    observer = Observer(store, groups, nodes, secrets, rules or Rules(), clock, folder_of)
+    observer = ClusterObserver(store, groups, nodes, secrets, rules or SchedulerConfig(), clock, folder_of)
     drills = DrillService(service, references, store, clock, groups, wake)
-    leadership = Leadership(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)
-    projects = Projects(store, wake, places, unix_users)
-    measurements = Measurements(store, costs, folder_of)
-    set_loop = SetLoop(store, service, drills, measurements, costs, clock, lambda: leadership.fence, wake)
+    leadership = LeaderElector(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)
+    projects = ProjectService(store, wake, places, unix_users)
+    measurements = MeasurementReader(store, costs, folder_of)
+    set_loop = ExperimentLoop(store, service, drills, measurements, costs, clock, lambda: leadership.fence, wake)
     reconciler = Reconciler(
-        store, groups, nodes, clock, places, wake, leadership, secrets, inventory.settle,
-        ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake, proofs=proofs), rules=rules,
-        with_user=unix_users.with_user, cost_pass=CostPass(store.limits, costs), member_ended=set_loop.hurry,
+        store,
+        groups,
+        nodes,
+        clock,
+        places,
+        wake,
+        leadership,
+        secrets,
+        inventory.settle,
+        ranks_may_outlive_ray=ranks_may_outlive_ray,
+        node_pass=NodePass(store.nodes, monitors, clock, wake, proofs=proofs),
+        rules=rules,
+        with_user=unix_users.with_user,
+        cost_pass=CostPass(store.limits, costs),
+        member_ended=set_loop.hurry,
         warm_up_pass=WarmUpPass(warm_ups, warm_frameworks, places, secrets, unix_users.with_user) if warm_ups and warm_frameworks else None,
-    )  # fmt: skip
-    return Control(
+    )
+    return ControlPlane(
         service=service,
         validator=validator,
         submission=submission,
@@ -257,43 +269,44 @@ def assemble(
         roots=places,
         clock=clock,
         costs=costs,
-        profiles=Profiles(groups, clock, folder_of),
+        profiles=ProfileService(groups, clock, folder_of),
         groups=groups,
-        users=Users(store.people, clock),
+        users=UserService(store.people, clock),
         projects=projects,
-        reports=Reports(store, costs, measurements),
+        reports=ReportService(store, costs, measurements),
         set_loop=set_loop,
-        targets=Targets(store.outbox, FernetVault(keys), clock, webhook_url),
+        targets=ReceiverService(store.outbox, FernetVault(keys), clock, webhook_url),
     )
 
 
 @contextmanager
-def running(
-    settings: Settings,
-    role: Role,
+def run_control_plane(
+    settings: ServerSettings,
+    role: ServerRole,
     nodes: int | None = None,
     gpus_per_node: int | None = None,
     port_guards: Sequence[int] = (),
     *,
     adopts_storage: bool = False,
     say: Callable[[str], None] = lambda _: None,
-) -> Iterator[Control]:
+) -> Iterator[ControlPlane]:
     """Run the parts of a server that belong to ``role`` until the context ends.
 
     UP also upgrades the database, and starts an embedded cluster unless one runs or the settings name another. The embedded cluster keeps
-    running afterwards. ``nodes``, ``gpus_per_node``: its size, see ``embedded_cluster.start``. ``port_guards``: see ``EmbeddedCluster``.
+    running afterwards. ``nodes``, ``gpus_per_node``: its size, see ``embedded_cluster.start_cluster``. ``port_guards``: see
+    ``EmbeddedCluster``.
     ``adopts_storage``: see ``adopt_storage``. ``say`` gets a sentence before each long wait. Raises SettingsError, Unavailable.
     """
-    if role is not Role.UP:
+    if role is not ServerRole.UP:
         _require_shared(settings, role)
     problem = StoredCheckpoints().unusable(settings.storage)
     if problem is not None:
         raise SettingsError(f"storage: {problem}")
-    close_storage(settings.storage)
+    restrict_storage(settings.storage)
     clock, place = SteadyClock(), cluster_name(settings)
     with ExitStack() as stack:
-        sole = stack.enter_context(only_server(settings.database_url))
-        if role is Role.UP:
+        sole = stack.enter_context(lock_sqlite_file(settings.database_url))
+        if role is ServerRole.UP:
             upgrade_database(settings)
             if settings.ray_address is None:
                 replace_old_cluster(settings, say)
@@ -310,37 +323,51 @@ def running(
             require_home(store, settings.storage)
         stack.enter_context(acting_as_job_users(JobUsers(store.projects).find))
         home: ClusterProvider = (
-            Existing(settings.ray_address)
+            ExistingCluster(settings.ray_address)
             if settings.ray_address
             else EmbeddedCluster(settings.state_dir, nodes, gpus_per_node, settings.local_labels, port_guards, settings.cluster_host)
         )
         log_file = settings.state_dir / f"driver-{role}.log"
         cluster = stack.enter_context(
-            connected(home, f"ks-{store.installation()}", log_file, wake, required=role is not Role.API, warm=settings.warm)
+            connect_cluster(home, f"ks-{store.installation()}", log_file, wake, required=role is not ServerRole.API, warm=settings.warm)
         )
         keys = partial(secrets_keys, settings)
-        control = assemble(
-            store, cluster, cluster, clock, settings.storage, wake, leases, place, keys,
-            sole=sole, ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host), monitors=monitors_of(cluster, settings),
+        control = assemble_control_plane(
+            store,
+            cluster,
+            cluster,
+            clock,
+            settings.storage,
+            wake,
+            leases,
+            place,
+            keys,
+            sole=sole,
+            ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host),
+            monitors=make_monitor_client(cluster, settings),
             proofs=NodeProofs(settings.storage, cluster.prove_storage, settings.ray_address is None, wake.set),
-            costs=Costs(store, clock, settings.prices, settings.currency), rules=settings.rules, uids=settings.uids,
-            user_limits=settings.user_limits, isolate_admins=settings.isolate_admins,
-            warm_ups=cluster, warm_frameworks=settings.warm.frameworks,
+            costs=CostService(store, clock, settings.prices, settings.currency),
+            rules=settings.rules,
+            uids=settings.uids,
+            user_limits=settings.user_limits,
+            isolate_admins=settings.isolate_admins,
+            warm_ups=cluster,
+            warm_frameworks=settings.warm.frameworks,
             closed=[str(settings.state_dir), "/proc", "/dev"],
             webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
-        )  # fmt: skip
+        )
         control = replace(control, cluster_problem=lambda: cluster.problem)
-        if role is Role.API:
+        if role is ServerRole.API:
             yield replace(control, reconciler=None)
             return
-        stack.enter_context(listening(engine, wake))
-        stack.enter_context(at_work(control, settings.keep_days))
-        stack.enter_context(Courier(store.outbox, control.targets, clock, lambda: control.leadership.fence).sending())
+        stack.enter_context(listen_for_wakeups(engine, wake))
+        stack.enter_context(run_control_loops(control, settings.keep_days))
+        stack.enter_context(NotificationDispatcher(store.outbox, control.targets, clock, lambda: control.leadership.fence).sending())
         yield control
 
 
 @contextmanager
-def at_work(control: Control, keep_days: float | None) -> Iterator[None]:
+def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterator[None]:
     """Run the threads for the lease, the control loops and retention until the context ends."""
     assert control.reconciler is not None
 
@@ -350,12 +377,12 @@ def at_work(control: Control, keep_days: float | None) -> Iterator[None]:
     with ExitStack() as stack:
         stack.callback(control.leadership.stop)
         control.leadership.start()
-        retention = Retention(
+        retention = RetentionLoop(
             control.deletion,
             control.references,
             control.store,
             control.bundles,
-            Uploads(control.roots.uploads),
+            UploadStore(control.roots.uploads),
             control.clock,
             leads,
             keep_days,
@@ -367,7 +394,7 @@ def at_work(control: Control, keep_days: float | None) -> Iterator[None]:
         yield
 
 
-def _require_shared(settings: Settings, role: Role) -> None:
+def _require_shared(settings: ServerSettings, role: ServerRole) -> None:
     """Raises SettingsError unless a database and a Ray cluster are configured that several processes can share."""
     if settings.database_url.startswith("sqlite"):
         raise SettingsError(
@@ -380,9 +407,9 @@ def _require_shared(settings: Settings, role: Role) -> None:
         )
 
 
-def _refuse_foreign(lease: Lease, cluster: str) -> None:
+def _refuse_foreign(lease: LeaderLease, cluster: str) -> None:
     """Raises SettingsError if this database's jobs run in another cluster. This server would consider them lost and restart them."""
-    if foreign(lease, cluster):
+    if is_foreign_lease(lease, cluster):
         whose = "jobs of this database" if lease.holder is None else f"the server {lease.holder} uses this database, and its jobs"
         raise SettingsError(
             f"ray_address: {whose} run in the cluster {lease.cluster}; a server for {cluster} would start them a second time. "

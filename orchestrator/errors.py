@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Conflict(Exception):
+class VersionConflictError(Exception):
     """The record has changed since it was read. Read it again and decide again."""
 
 
@@ -19,11 +19,11 @@ class ClusterGone(Unavailable):
         self.seconds = seconds
 
 
-class Gone(Exception):
+class SourceDeletedError(Exception):
     """A job from which another should start is deleted or being deleted."""
 
 
-class NotFound(Exception):
+class NotFoundError(Exception):
     """The requested object does not exist. ``code`` is stable."""
 
     def __init__(self, code: str, message: str) -> None:
@@ -31,11 +31,11 @@ class NotFound(Exception):
         self.code = code
 
 
-class Forbidden(Exception):
+class ForbiddenError(Exception):
     """The principal lacks a permission."""
 
 
-class Refused(Exception):
+class RefusedError(Exception):
     """The state of a job, or of what it needs, forbids it; ``code`` is stable. ``field``: of the job spec, if that has to change."""
 
     def __init__(self, code: str, message: str, field: str | None = None) -> None:
@@ -43,11 +43,11 @@ class Refused(Exception):
         self.code, self.message, self.field = code, message, field
 
 
-class BadCursor(ValueError):
+class BadCursorError(ValueError):
     """The cursor is invalid or belongs to another list."""
 
 
-class Unreadable(ValueError):
+class UnreadableRecordError(ValueError):
     """This version cannot read a record. A newer version or a manual edit may have written it."""
 
     def __init__(self, job_id: str, table: str) -> None:
@@ -63,5 +63,5 @@ class Locked(Exception):
     """Secrets cannot be decrypted. The text is the reason, to follow "its secrets cannot be decrypted:"."""
 
 
-class KeyReused(Exception):
+class KeyReusedError(Exception):
     """An idempotency key came with another body."""

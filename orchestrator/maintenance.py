@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING
 from keepstep.client.errors import SettingsError
 from keepstep.common.validation.secret_detection import SECRET_IN_QUERY
 from orchestrator import saved_options
-from orchestrator.core.access.permissions import User
-from orchestrator.core.lease import LEASE_S, Lease, foreign
-from orchestrator.core.lifecycle.group_spec import roots
+from orchestrator.core.access.permissions import UserRecord
+from orchestrator.core.lease import LEASE_S, LeaderLease, is_foreign_lease
+from orchestrator.core.lifecycle.group_spec import build_storage_layout
 from orchestrator.core.lifecycle.transitions import has_no_ranks_left
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import Project
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.loop import cluster_shutdown
-from orchestrator.settings import Settings, cluster_name, embedded_name
+from orchestrator.settings import ServerSettings, cluster_name, embedded_name
 from workers.policy.membership.lost_nodes import RANKS_END_S
 from workers.system.clock import SteadyClock
 
@@ -33,35 +33,35 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-def upgrade_database(settings: Settings) -> str | None:
+def upgrade_database(settings: ServerSettings) -> str | None:
     """Upgrade the schema. Return the new revision, or None if there was nothing to do. Raises SettingsError, Unavailable."""
     from orchestrator.adapters.db import schema
 
-    with database(settings.database_url) as engine:
-        revision = schema.upgrade(engine)
+    with open_database(settings.database_url) as engine:
+        revision = schema.upgrade_schema(engine)
         schema.require_columns(engine)
     return revision
 
 
-def require_schema(settings: Settings) -> None:
+def require_schema(settings: ServerSettings) -> None:
     """Check the schema. Raises SettingsError with the remedy if it does not match this version, Unavailable."""
     from orchestrator.adapters.db import schema
 
-    with database(settings.database_url) as engine:
+    with open_database(settings.database_url) as engine:
         schema.require_current(engine)
         schema.require_columns(engine)
 
 
-def drift(settings: Settings) -> list[str]:
+def find_database_drift(settings: ServerSettings) -> list[str]:
     """Return a sentence for each difference between the tables and what this version expects. Raises SettingsError, Unavailable."""
     from orchestrator.adapters.db import schema
 
-    with database(settings.database_url) as engine:
+    with open_database(settings.database_url) as engine:
         schema.require_current(engine)
-        return schema.drift(engine)
+        return schema.find_schema_drift(engine)
 
 
-def database_shown(settings: Settings) -> str:
+def redact_database_url(settings: ServerSettings) -> str:
     """Return the database URL without secrets."""
     from sqlalchemy import make_url
 
@@ -69,50 +69,50 @@ def database_shown(settings: Settings) -> str:
     return url.difference_update_query(filter(SECRET_IN_QUERY.search, url.query)).render_as_string(hide_password=True)
 
 
-def missing_revisions(settings: Settings) -> tuple[list[str], float] | None:
+def missing_revisions(settings: ServerSettings) -> tuple[list[str], float] | None:
     """Return the missing schema revisions and the response time in seconds; None: no database yet. Raises SettingsError, Unavailable."""
-    from orchestrator.adapters.db.schema import pending
+    from orchestrator.adapters.db.schema import list_pending_revisions
 
     if not database_exists(settings):
         return None
-    with database(settings.database_url) as engine:
+    with open_database(settings.database_url) as engine:
         began = time.perf_counter()
-        return pending(engine), time.perf_counter() - began
+        return list_pending_revisions(engine), time.perf_counter() - began
 
 
-def people(settings: Settings) -> tuple[list[Project], list[User]]:
+def read_accounts(settings: ServerSettings) -> tuple[list[Project], list[UserRecord]]:
     """Return the projects and the users; none if the database is not up to date. Raises SettingsError, Unavailable."""
-    from orchestrator.adapters.db.repositories.accounts import SqlPeople
+    from orchestrator.adapters.db.repositories.accounts import SqlAccounts
     from orchestrator.adapters.db.repositories.projects import SqlProjects
 
     if (found := missing_revisions(settings)) is None or found[0]:
         return [], []
-    with database(settings.database_url) as engine:
-        return list(SqlProjects(engine).all().values()), SqlPeople(engine).users()
+    with open_database(settings.database_url) as engine:
+        return list(SqlProjects(engine).all().values()), SqlAccounts(engine).users()
 
 
-def list_workers(settings: Settings) -> list[NodeRecord]:
-    """Return the workers that the server lists, also lost ones. Empty if the database is not up to date. Raises like ``people``."""
+def list_workers(settings: ServerSettings) -> list[NodeRecord]:
+    """Return the workers that the server lists, also lost ones. Empty if the database is not up to date. Raises like ``read_accounts``."""
     from orchestrator.adapters.db.repositories.nodes import SqlNodes
-    from orchestrator.core.nodes.observation import forgotten
+    from orchestrator.core.nodes.observation import is_forgotten
 
     if (found := missing_revisions(settings)) is None or found[0]:
         return []
-    with database(settings.database_url) as engine:
-        return [record for record in SqlNodes(engine).records().values() if record.seen.cpus > 0 and not forgotten(record, time.time())]
+    with open_database(settings.database_url) as engine:
+        return [record for record in SqlNodes(engine).records().values() if record.seen.cpus > 0 and not is_forgotten(record, time.time())]
 
 
-def try_secrets(settings: Settings, keys: Sequence[str]) -> int:
+def try_secrets(settings: ServerSettings, keys: Sequence[str]) -> int:
     """Check that ``keys`` decrypt all secrets. Return the number of jobs that have any. Raises Locked, SettingsError, Unavailable."""
     from sqlalchemy import inspect, select
 
-    from orchestrator.adapters.db.engine import reading
+    from orchestrator.adapters.db.engine import read_transaction
     from orchestrator.adapters.db.tables import SECRETS
     from orchestrator.adapters.vault import FernetVault
 
     if not database_exists(settings):
         return 0
-    with database(settings.database_url) as engine, reading(engine) as connection:
+    with open_database(settings.database_url) as engine, read_transaction(engine) as connection:
         if not inspect(connection).has_table(SECRETS.name):  # older schema
             return 0
         rows = connection.execute(select(SECRETS.c.job_id, SECRETS.c.sealed)).all()
@@ -125,44 +125,44 @@ def try_secrets(settings: Settings, keys: Sequence[str]) -> int:
     return len(rows)
 
 
-def clock_ahead(settings: Settings) -> float | None:
+def measure_clock_offset(settings: ServerSettings) -> float | None:
     """Return by how many seconds the database's clock is ahead of this machine's; None for SQLite. Raises SettingsError, Unavailable."""
     from sqlalchemy import text
 
-    from orchestrator.adapters.db.engine import reading
+    from orchestrator.adapters.db.engine import read_transaction
 
     if settings.database_url.startswith("sqlite"):
         return None
-    with database(settings.database_url) as engine, reading(engine) as connection:
+    with open_database(settings.database_url) as engine, read_transaction(engine) as connection:
         return float(connection.execute(text("SELECT EXTRACT(EPOCH FROM clock_timestamp())")).scalar_one()) - time.time()
 
 
-def release_lease(settings: Settings) -> Lease:
+def release_lease(settings: ServerSettings) -> LeaderLease:
     """Release the lease of a server and cluster that are gone for good. Return the old lease. Raises SettingsError, Unavailable."""
     from orchestrator.adapters.db.repositories.leases import SqlLeases
 
     upgrade_database(settings)
-    with database(settings.database_url) as engine:
+    with open_database(settings.database_url) as engine:
         leases = SqlLeases(engine)
         lease = leases.lease()
         leases.release(lease.fence, cluster_gone=True)
         return lease
 
 
-def require_own_cluster(settings: Settings) -> None:
+def require_own_cluster(settings: ServerSettings) -> None:
     """Raise SettingsError if the embedded cluster may run on another machine. From here it looks lost, and we would delete its record."""
     from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
-    from workers.system.ray_tls import own_hosts
+    from workers.system.ray_tls import list_local_hosts
 
     cluster = cluster_record.load_cluster(settings.state_dir)
-    if cluster and cluster.host and cluster.host not in own_hosts() and embedded_cluster.find(settings.state_dir) is None:
+    if cluster and cluster.host and cluster.host not in list_local_hosts() and embedded_cluster.find_cluster(settings.state_dir) is None:
         raise SettingsError(
             f"the cluster of {settings.state_dir} was started at {cluster.host}; run this command on that machine. "
             "If it is gone or has a new address, add --force"
         )
 
 
-def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None] = log.info) -> tuple[bool, list[Job]]:
+def end_cluster(settings: ServerSettings, save: bool = True, say: Callable[[str], None] = log.info) -> tuple[bool, list[Job]]:
     """End the embedded cluster. Return whether there was one, and the jobs that still ran in it. The server must be stopped.
 
     ``save``: let jobs save their newest state first. ``say`` gets a sentence before that wait begins."""
@@ -171,11 +171,11 @@ def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None
     from orchestrator.adapters.ray.cluster import embedded_cluster
 
     is_joinable = bool(saved_options.load_host(settings.state_dir))
-    alive = embedded_cluster.find(settings.state_dir) is not None
-    if not alive and not embedded_cluster.stop(settings.state_dir, keep_snapshots=save):
+    alive = embedded_cluster.find_cluster(settings.state_dir) is not None
+    if not alive and not embedded_cluster.stop_cluster(settings.state_dir, keep_snapshots=save):
         return False, []
     lease, jobs = None, list[Job]()
-    with database(settings.database_url) as engine:
+    with open_database(settings.database_url) as engine:
         leases = SqlLeases(engine)
         try:
             upgrade_database(settings)  # this may be the first command of a new version
@@ -189,7 +189,7 @@ def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None
         if save:
             embedded_cluster.stop_and_park(settings.state_dir, _find_unsaved_jobs(engine), say)
         else:
-            embedded_cluster.stop(settings.state_dir)
+            embedded_cluster.stop_cluster(settings.state_dir)
         if lease is not None:
             with suppress(Unavailable):  # then only a server with this state folder can take over
                 if is_joinable:
@@ -216,7 +216,7 @@ def _outwait_ranks(store: SqlStore, say: Callable[[str], None]) -> None:
         time.sleep(RANKS_END_S)
 
 
-def replace_old_cluster(settings: Settings, say: Callable[[str], None]) -> None:
+def replace_old_cluster(settings: ServerSettings, say: Callable[[str], None]) -> None:
     """End an embedded cluster that has another version or address than this server needs. Raises SettingsError, Unavailable."""
     from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
     from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
@@ -227,7 +227,7 @@ def replace_old_cluster(settings: Settings, say: Callable[[str], None]) -> None:
             f"use `--host {joined_at}`, or first run `keepstep down`"
         )
     address = resolve_host(settings.cluster_host) if settings.cluster_host else ""
-    if (cluster := embedded_cluster.find(settings.state_dir)) is None:
+    if (cluster := embedded_cluster.find_cluster(settings.state_dir)) is None:
         return
     if cluster.version != cluster_record.own_version():
         save_and_end_cluster(settings, "runs another version of KeepStep", say, "`keepstep down` of the old version")
@@ -235,67 +235,67 @@ def replace_old_cluster(settings: Settings, say: Callable[[str], None]) -> None:
         save_and_end_cluster(settings, f"must restart to listen at {settings.host}", say)
 
 
-def save_and_end_cluster(settings: Settings, why: str, say: Callable[[str], None], other_way: str = "`keepstep down`") -> None:
+def save_and_end_cluster(settings: ServerSettings, why: str, say: Callable[[str], None], other_way: str = "`keepstep down`") -> None:
     """End the running embedded cluster, but only if all its jobs have saved their state. Raises SettingsError, Unavailable."""
     log.warning("the built-in cluster %s; its jobs save their state and continue in a new one", why)
-    with database(settings.database_url) as engine:
+    with open_database(settings.database_url) as engine:
         if (problem := _save_all(settings, engine, say)[1]) is not None:
             remedy = f"try again, use {other_way}, or accept lost steps with `keepstep down --force`"
             raise SettingsError(f"the built-in cluster {why}, and its jobs are not saved: {problem}; {remedy}")
     end_cluster(settings, say=say)
 
 
-def save_jobs(settings: Settings, say: Callable[[str], None]) -> list[Job]:
+def save_jobs(settings: ServerSettings, say: Callable[[str], None]) -> list[Job]:
     """Save and stop the jobs in an existing Ray cluster, and return them. Raises SettingsError, Unavailable."""
     upgrade_database(settings)
-    with database(settings.database_url) as engine:
+    with open_database(settings.database_url) as engine:
         jobs, problem = _save_all(settings, engine, say)
     if problem is not None:
         raise SettingsError(f"not all jobs are saved: {problem}; run this again before you restart the cluster")
     return jobs
 
 
-def _save_all(settings: Settings, engine: Engine, say: Callable[[str], None]) -> tuple[list[Job], str | None]:
+def _save_all(settings: ServerSettings, engine: Engine, say: Callable[[str], None]) -> tuple[list[Job], str | None]:
     """Take down all jobs, and return them. If one is not saved, mark none, and return why. Raises SettingsError if a server leads."""
     from orchestrator.adapters.db.repositories.leases import SqlLeases
     from orchestrator.adapters.db.store import SqlStore
 
     leases, store = SqlLeases(engine), SqlStore(engine)
-    if foreign(known := leases.lease(), cluster_name(settings)):
+    if is_foreign_lease(known := leases.lease(), cluster_name(settings)):
         raise SettingsError(f"ray_address: the jobs of this database run in {known.cluster}; set KEEPSTEP_RAY_ADDRESS as for the server")
     time.sleep(LEASE_S * (known.holder is not None))  # a living holder renews it meanwhile
     if (lease := leases.take(known, "keepstep down", cluster_name(settings))) is None:
         raise SettingsError(f"the server {known.holder} would start the jobs again; stop all servers and reconcilers first")
     try:
         problem = _stop_jobs(settings, store, lease.fence, True, say)
-        return [] if problem else cluster_shutdown.mark(store, lease.fence, SteadyClock()), problem
+        return [] if problem else cluster_shutdown.mark_taken_down(store, lease.fence, SteadyClock()), problem
     finally:
         leases.release(lease.fence)
 
 
-def _take_down(settings: Settings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]) -> list[Job]:
+def _take_down(settings: ServerSettings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]) -> list[Job]:
     """Stop running jobs and mark them as taken down, so that the next server does not blame their nodes. Return these jobs."""
     if (problem := _stop_jobs(settings, store, fence, save, say)) is not None:
         log.warning("%s; after the next `keepstep up`, unfinished jobs continue from their newest checkpoints", problem)
-    return cluster_shutdown.mark(store, fence, SteadyClock())
+    return cluster_shutdown.mark_taken_down(store, fence, SteadyClock())
 
 
-def _stop_jobs(settings: Settings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]) -> str | None:
+def _stop_jobs(settings: ServerSettings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]) -> str | None:
     """Connect to the cluster for ``cluster_shutdown.stop_jobs``. Return why that was incomplete."""
     from orchestrator.adapters.ray.cluster.embedded_cluster import EmbeddedCluster
     from orchestrator.adapters.ray.connection import RayCluster
-    from orchestrator.adapters.ray.existing_cluster import Existing
+    from orchestrator.adapters.ray.existing_cluster import ExistingCluster
 
-    if not (running := len(cluster_shutdown.live(store)[0])):  # connecting to the cluster takes seconds
+    if not (running := len(cluster_shutdown.list_live_jobs(store)[0])):  # connecting to the cluster takes seconds
         return None
     if save:
         say(f"saving {running} running job{'s' * (running > 1)} ... To skip that, press Ctrl-C and run `keepstep down --force`")
-    home = Existing(settings.ray_address) if settings.ray_address else EmbeddedCluster(settings.state_dir)
+    home = ExistingCluster(settings.ray_address) if settings.ray_address else EmbeddedCluster(settings.state_dir)
     cluster = RayCluster(home, f"ks-{store.installation()}", settings.state_dir / "driver-down.log", threading.Event())
     try:
         cluster.open()
         complete = cluster_shutdown.stop_jobs(
-            store, cluster, fence, SteadyClock(), roots(store.storage() or settings.storage), save, time.sleep
+            store, cluster, fence, SteadyClock(), build_storage_layout(store.storage() or settings.storage), save, time.sleep
         )
         return None if complete else "some jobs did not respond or stop in time"
     except Unavailable as error:
@@ -304,7 +304,7 @@ def _stop_jobs(settings: Settings, store: SqlStore, fence: int, save: bool, say:
         cluster.stop()
 
 
-def database_exists(settings: Settings) -> bool:
+def database_exists(settings: ServerSettings) -> bool:
     """Return whether there is a database. Opening a missing SQLite file would create it."""
     from orchestrator.adapters.db.engine import sqlite_path
 
@@ -313,10 +313,10 @@ def database_exists(settings: Settings) -> bool:
 
 
 @contextmanager
-def database(url: str | URL) -> Iterator[Engine]:
+def open_database(url: str | URL) -> Iterator[Engine]:
     """Open a database. Raises SettingsError if the URL is invalid, or if the schema turns out to be wrong."""
     from orchestrator.adapters.db.engine import open_engine
-    from orchestrator.adapters.db.schema import WrongSchema
+    from orchestrator.adapters.db.schema import SchemaMismatchError
 
     try:
         engine = open_engine(url)
@@ -324,7 +324,7 @@ def database(url: str | URL) -> Iterator[Engine]:
         raise SettingsError(str(error)) from error
     try:
         yield engine
-    except WrongSchema as error:
+    except SchemaMismatchError as error:
         raise SettingsError(str(error)) from error
     finally:
         engine.dispose()

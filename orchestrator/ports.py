@@ -6,16 +6,16 @@ from collections.abc import Collection, Generator, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.insights.gpu_use import GpuSample
-from orchestrator.core.lease import Lease
-from orchestrator.core.ledger.idle_gpus import Hours
-from orchestrator.core.model.entities import Attempt, GroupView, Job, Node, Parent
+from orchestrator.core.lease import LeaderLease
+from orchestrator.core.ledger.idle_gpus import CapacityByHour
+from orchestrator.core.model.entities import Attempt, AwaitedJob, GroupView, Job, Node
 from orchestrator.core.model.projects import Project
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord, Submitter
+from orchestrator.core.nodes.records import ClusterAlarms, JobSubmitter, NodeEventRecord, NodeRecord
 from orchestrator.core.nodes.shared_storage import StorageProof
-from orchestrator.core.scheduling.demand import Demand
+from orchestrator.core.scheduling.demand import ClusterDemand
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
@@ -24,13 +24,13 @@ from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 
 
-class Clock(Protocol):
+class WallClock(Protocol):
     def now(self) -> float:
         """Return Unix time in seconds."""
         ...
 
 
-class Groups(Protocol):
+class GroupBackend(Protocol):
     """Groups of Ray actors, identified by (job id, attempt). Every call is idempotent. Raises Unavailable if Ray does not respond,
     LeaseLost if a coordinator already follows a server with a higher ``fence``."""
 
@@ -88,7 +88,7 @@ class Groups(Protocol):
 
 
 @dataclass(frozen=True)
-class Archive:
+class ArchiveStream:
     """A download of ``size`` bytes. ``chunks`` raises OSError if storage fails, or if a checkpoint turns out to be damaged."""
 
     size: int
@@ -96,17 +96,17 @@ class Archive:
     memory: int = 0  # bytes that its list of files holds until the download ends
 
 
-class Nodes(Protocol):
+class NodeBackend(Protocol):
     def nodes(self) -> tuple[Node, ...]:
         """Return living and recently lost nodes. Raises Unavailable."""
         ...
 
-    def ask_for(self, demand: Demand) -> None:
+    def ask_for(self, demand: ClusterDemand) -> None:
         """Tell the cluster's autoscaler, if it has one, what the jobs need. This replaces the last request. Raises Unavailable."""
         ...
 
 
-class Monitors(Protocol):
+class MonitorBackend(Protocol):
     """One monitor per node, by node name. Only the leading server uses them. Every call raises Unavailable if Ray does not respond."""
 
     def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
@@ -130,7 +130,7 @@ class Monitors(Protocol):
         ...
 
 
-class WarmUps(Protocol):
+class WarmUpBackend(Protocol):
     """Gets free nodes ready for jobs, one warm-up per node at a time. Every call raises Unavailable if Ray does not respond."""
 
     def warm_up(self, spec: GroupSpec, secrets: Secrets) -> str | None:
@@ -153,9 +153,9 @@ class NodeStore(Protocol):
 
     def records(self) -> dict[str, NodeRecord]: ...
 
-    def alarms(self) -> Alarms: ...
+    def alarms(self) -> ClusterAlarms: ...
 
-    def submitters(self, job_ids: Collection[str]) -> dict[str, Submitter]:
+    def submitters(self, job_ids: Collection[str]) -> dict[str, JobSubmitter]:
         """Return who submitted these jobs, by job id. Leaves out deleted jobs."""
         ...
 
@@ -167,7 +167,7 @@ class NodeStore(Protocol):
         """Return the ids of the jobs that hold each node, by the node's Ray id."""
         ...
 
-    def history(self, name: str | None, limit: int) -> list[NodeEvent]:
+    def history(self, name: str | None, limit: int) -> list[NodeEventRecord]:
         """Return the newest events of a node, or (None) of the cluster, oldest first."""
         ...
 
@@ -183,7 +183,7 @@ class NodeStore(Protocol):
         """Replace the newest samples of these nodes, and add their GPUs to the history at this Unix time. Raises LeaseLost."""
         ...
 
-    def add_capacity(self, hours: Hours, fence: int) -> None:
+    def add_capacity(self, hours: CapacityByHour, fence: int) -> None:
         """Add GPU seconds to the record of these hours. Raises LeaseLost."""
         ...
 
@@ -198,17 +198,17 @@ class ProjectStore(Protocol):
         ...
 
 
-class SetStore(Protocol):
+class ExperimentStore(Protocol):
     def open(self) -> list[Job]:
         """Return the sweeps and studies that have not ended."""
         ...
 
-    def parents(self, jobs: Sequence[Job]) -> dict[str, Parent]:
+    def parents(self, jobs: Sequence[Job]) -> dict[str, AwaitedJob]:
         """Return by id the jobs that these jobs await."""
         ...
 
 
-class Store(Protocol):
+class JobStore(Protocol):
     """What the control loop needs of the database. Every method is one transaction. Raises Unavailable if the database does not respond,
     Unreadable if a requested record is damaged. Lists skip such records."""
 
@@ -219,9 +219,9 @@ class Store(Protocol):
     def projects(self) -> ProjectStore: ...
 
     @property
-    def sets(self) -> SetStore: ...
+    def sets(self) -> ExperimentStore: ...
 
-    def save_step(self, step: JobStep, fence: int) -> Job:
+    def save_step(self, step: JobUpdate, fence: int) -> Job:
         """Save one decision with all its records, and return the job with its new version. Raises Conflict, LeaseLost."""
         ...
 
@@ -250,16 +250,16 @@ class Store(Protocol):
         ...
 
 
-class Leases(Protocol):
+class LeaseStore(Protocol):
     """The database record that says which server leads. Raises Unavailable."""
 
-    def lease(self) -> Lease: ...
+    def lease(self) -> LeaderLease: ...
 
-    def take(self, known: Lease, holder: str, cluster: str) -> Lease | None:
+    def take(self, known: LeaderLease, holder: str, cluster: str) -> LeaderLease | None:
         """Take the lease with the next fence. Return None if it has changed since it was read as ``known``."""
         ...
 
-    def renew(self, lease: Lease, passed_at: float | None) -> Lease | None:
+    def renew(self, lease: LeaderLease, passed_at: float | None) -> LeaderLease | None:
         """Return the renewed lease; None: another server took it."""
         ...
 

@@ -6,9 +6,9 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import Self
 
-from orchestrator.core.access.permissions import FIRST_ADMIN, Permission, Token, UserRole, reach
+from orchestrator.core.access.permissions import FIRST_ADMIN, Permission, TokenRecord, UserRole, permitted_projects
 from orchestrator.core.nodes.records import KEEPSTEP
-from orchestrator.errors import Forbidden
+from orchestrator.errors import ForbiddenError
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class Principal:
     role: UserRole = UserRole.VIEWER
     projects: frozenset[str] = frozenset()
     permission: Permission = field(default=Permission.VIEW, compare=False)
-    token: Token | None = field(default=None, compare=False)
+    token: TokenRecord | None = field(default=None, compare=False)
     facts: dict[str, str] | None = field(default=None, compare=False)
 
     def named(self, actor: str | None) -> Principal:
@@ -45,7 +45,7 @@ class Principal:
 
     def reach(self, permission: Permission) -> frozenset[str] | None:
         """Return the projects in which the user has a permission; None: in all."""
-        return reach(self.role, self.projects, permission)
+        return permitted_projects(self.role, self.projects, permission)
 
     def may(self, permission: Permission, project: str | None = None) -> bool:
         """Return whether the user has a permission in a project, or (None) in any."""
@@ -56,9 +56,9 @@ class Principal:
         """Raises Forbidden unless the user has the request's permission in a project, or (None) in any."""
         if not self.may(self.permission, project):
             if project and self.may(self.permission):
-                raise Forbidden(f"user {self.user} is not in project {project}; an admin can change that with `keepstep user set`")
+                raise ForbiddenError(f"user {self.user} is not in project {project}; an admin can change that with `keepstep user set`")
             where = f" in project {project}" if project else ""
-            raise Forbidden(f"user {self.user} has the role {self.role}, and may not {self.permission}{where}; ask an admin")
+            raise ForbiddenError(f"user {self.user} has the role {self.role}, and may not {self.permission}{where}; ask an admin")
 
     def audit(self, **facts: str) -> None:
         if self.facts is not None:
@@ -72,7 +72,7 @@ def first_admin(actor: str) -> Principal:
     return Principal(FIRST_ADMIN, actor, UserRole.ADMIN)
 
 
-class OnBehalf:
+class ScopedService:
     """Use cases that act for a principal. Copies share their parts, so keep what changes inside a part, not in an attribute."""
 
     principal = SERVER
@@ -82,6 +82,6 @@ class OnBehalf:
         bound = copy(self)
         bound.principal = principal
         for name, part in vars(self).items():
-            if isinstance(part, OnBehalf):
+            if isinstance(part, ScopedService):
                 setattr(bound, name, part.acting_for(principal))
         return bound

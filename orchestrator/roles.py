@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 
 
-class Role(StrEnum):
+class ServerRole(StrEnum):
     """Which parts of a server run in a process. Named after the command that starts it."""
 
     UP = "up"  # everything, including an embedded cluster by default

@@ -14,7 +14,7 @@ STORAGE_FILE = "storage.url"
 
 
 @dataclass(frozen=True)
-class Network:
+class ClusterNetwork:
     """How machines reach the built-in cluster. ``token``, ``port``: Ray's. ``host``: as the user gave it; empty after ``keepstep down``."""
 
     token: str
@@ -22,18 +22,18 @@ class Network:
     host: str
 
 
-def load_network(state_dir: Path) -> Network | None:
+def load_network(state_dir: Path) -> ClusterNetwork | None:
     """Return None if the cluster was never open to other machines. Raises SettingsError."""
     path = state_dir / NETWORK_FILE
     if not (text := _read(path)):
         return None
     try:
-        return Network(**json.loads(text))
+        return ClusterNetwork(**json.loads(text))
     except (ValueError, TypeError) as error:
         raise SettingsError(f"{path} cannot be read ({error}); restore it, or delete it and let all machines join again") from error
 
 
-def save_network(state_dir: Path, network: Network) -> None:
+def save_network(state_dir: Path, network: ClusterNetwork) -> None:
     replace_private(state_dir / NETWORK_FILE, json.dumps(asdict(network)).encode())
 
 

@@ -18,7 +18,7 @@ from cryptography.fernet import Fernet
 from pydantic import Field, FilePath, SecretStr, ValidationError, field_validator, model_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
 
-from keepstep.client.discovery import TOKEN_FILE, state_folder, stored_token
+from keepstep.client.discovery import TOKEN_FILE, read_stored_token, state_folder
 from keepstep.client.errors import SettingsError
 from keepstep.common.validation.secret_detection import has_url_secret
 from keepstep.frameworks.registry import WARMABLE
@@ -26,7 +26,7 @@ from orchestrator import saved_options
 from orchestrator.core.access.isolation import DEFAULT_UIDS
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model.workloads import Order, Rules
+from orchestrator.core.model.workloads import QueueOrder, SchedulerConfig
 from orchestrator.core.spec.sections import HOUR, NO_PASSWORD
 from orchestrator.core.spec.value_types import LabelName, LabelValue
 from orchestrator.state_folder import KEY_FILE
@@ -38,8 +38,8 @@ MIN_TOKEN = 16
 LocalNode = Annotated[str, Field(pattern=r"^local-[1-9][0-9]?$")]
 
 
-class Settings(BaseSettings):
-    """Created by ``load``."""
+class ServerSettings(BaseSettings):
+    """Created by ``load_server_settings``."""
 
     model_config = SettingsConfigDict(env_prefix="KEEPSTEP_", extra="forbid", frozen=True, env_ignore_empty=True)
 
@@ -95,13 +95,17 @@ class Settings(BaseSettings):
             raise ValueError("must be a URL that starts with https:// or http:// and has no spaces")
         return url
 
-    queue_order: Order = Field("fifo", description="order of jobs with equal priority: fifo, or least_run_time, which lets short jobs pass")
-    min_run_s: float = Field(Rules.min_run_s, ge=0, le=86400, description="seconds that a job trains before it can be preempted")
-    max_wait_hours: float = Field(Rules.max_wait_s / HOUR, gt=0, le=8760, description="hours in the queue after which no job passes it")
+    queue_order: QueueOrder = Field(
+        "fifo", description="order of jobs with equal priority: fifo, or least_run_time, which lets short jobs pass"
+    )
+    min_run_s: float = Field(SchedulerConfig.min_run_s, ge=0, le=86400, description="seconds that a job trains before it can be preempted")
+    max_wait_hours: float = Field(
+        SchedulerConfig.max_wait_s / HOUR, gt=0, le=8760, description="hours in the queue after which no job passes it"
+    )
 
     @property
-    def rules(self) -> Rules:
-        return Rules(self.queue_order, self.min_run_s, self.max_wait_hours * HOUR)
+    def rules(self) -> SchedulerConfig:
+        return SchedulerConfig(self.queue_order, self.min_run_s, self.max_wait_hours * HOUR)
 
     user_connections: int = Field(UserLimits.connections, ge=1, description="the most open requests and streams of one user")
     user_waiting_jobs: int = Field(UserLimits.waiting_jobs, ge=1, description="the most pending and suspended jobs of one user")
@@ -122,7 +126,7 @@ class Settings(BaseSettings):
     )
 
     @model_validator(mode="after")
-    def _complete(self) -> Settings:
+    def _complete(self) -> ServerSettings:
         if self.tls_key and not self.tls_certificate:
             raise ValueError("tls_key needs tls_certificate; set both")
         if len({self.oidc_issuer is None, self.oidc_client_id is None, self.oidc_client_secret is None}) > 1:
@@ -205,11 +209,11 @@ def _frameworks(text: str) -> tuple[str, ...]:
     return {"auto": WARMABLE, "all": WARMABLE, "off": ()}.get(text, tuple(name.strip() for name in text.split(",")))
 
 
-def load(state_dir: Path | str | None = None, **chosen: Any) -> Settings:
+def load_server_settings(state_dir: Path | str | None = None, **chosen: Any) -> ServerSettings:
     """Load the settings of a state folder. ``chosen`` values override the environment and the file unless None. Raises SettingsError."""
     folder = state_folder(state_dir)
     try:
-        return Settings(state_dir=folder, **{key: value for key, value in chosen.items() if value is not None})
+        return ServerSettings(state_dir=folder, **{key: value for key, value in chosen.items() if value is not None})
     except ValidationError as error:
         lines = [f"{'.'.join(map(str, e['loc'])) or 'settings'}: {e['msg']}" for e in error.errors(include_url=False, include_input=False)]
         raise SettingsError(f"invalid settings (from KEEPSTEP_* or {folder / CONFIG_FILE}):\n  " + "\n  ".join(lines)) from error
@@ -217,30 +221,30 @@ def load(state_dir: Path | str | None = None, **chosen: Any) -> Settings:
         raise SettingsError(f"{folder / CONFIG_FILE} cannot be read: {error}") from error
 
 
-def cluster_name(settings: Settings) -> str:
+def cluster_name(settings: ServerSettings) -> str:
     """Return the name of the Ray cluster. It is the same for all servers that use the cluster."""
     return settings.ray_address or embedded_name(settings)
 
 
-def embedded_name(settings: Settings) -> str:
+def embedded_name(settings: ServerSettings) -> str:
     """Return the name of the state folder's embedded cluster. With SQLite it omits the host name, which may change."""
     host = "" if settings.database_url.startswith("sqlite") else f"{socket.gethostname()}:"
     return f"embedded in {host}{settings.state_dir.resolve()}"
 
 
-def access_token(settings: Settings) -> str:
+def access_token(settings: ServerSettings) -> str:
     """Return the server's token. The first call creates it. Raises SettingsError."""
     if settings.token is not None:
         return settings.token.get_secret_value()
     path = settings.state_dir / TOKEN_FILE
     _make_once(path, lambda: secrets.token_urlsafe(32))
-    token = stored_token(settings.state_dir)
+    token = read_stored_token(settings.state_dir)
     if token is None or len(token) < MIN_TOKEN:
         raise SettingsError(f"{path} does not contain a token of at least {MIN_TOKEN} characters; delete the file to get a new token")
     return token
 
 
-def secrets_keys(settings: Settings, make: bool) -> tuple[str, ...]:
+def secrets_keys(settings: ServerSettings, make: bool) -> tuple[str, ...]:
     """Return the keys for secrets, the encrypting one first. ``make``: create one if there is none. Raises SettingsError."""
     if settings.secrets_key is not None:
         return split_keys(settings.secrets_key.get_secret_value())

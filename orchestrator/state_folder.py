@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from keepstep.client.errors import SettingsError
-from workers.system.private_files import is_open, is_own, owner
+from workers.system.private_files import describe_owner, is_accessible, is_own
 
 KEY_FILE = "secrets.key"
 
@@ -28,7 +28,7 @@ def prepare_state_dir(folder: Path) -> None:
 def access_problem(folder: Path) -> tuple[str, str] | None:
     """Return how other users can get into a state folder, and the remedy. None if they cannot."""
     if not is_own(folder.resolve()):
-        return f"{folder} belongs to {owner(folder.resolve())}", "run KeepStep as that user, or choose another with --state-dir"
-    if is_open(folder):
+        return f"{folder} belongs to {describe_owner(folder.resolve())}", "run KeepStep as that user, or choose another with --state-dir"
+    if is_accessible(folder):
         return f"{folder} can be entered by other users", f"run `chmod 700 {folder}`, or choose another with --state-dir"
     return None

@@ -20,15 +20,15 @@ from orchestrator.adapters.storage.access import FOLDERS
 from orchestrator.adapters.storage.location_check import MARKS, require_home
 from orchestrator.adapters.storage.storage_copy import copy_storage
 from orchestrator.maintenance import save_and_end_cluster
-from orchestrator.settings import Settings
-from workers.files.script_files import show_names
+from orchestrator.settings import ServerSettings
+from workers.files.script_files import format_file_names
 from workers.storage.folders import local_path, open_folder
 
 FSTAB = Path("/etc/fstab")
 UNCONFIRMED = b"copied\n"  # in the new marker while the old one exists. An empty one means that the user has moved the files
 
 
-def adopt_storage(settings: Settings, store: SqlStore, say: Callable[[str], None]) -> None:
+def adopt_storage(settings: ServerSettings, store: SqlStore, say: Callable[[str], None]) -> None:
     """Make ``settings.storage`` the storage of this and all later commands. Raises SettingsError, Unavailable."""
     if settings.storage not in (store.storage(), settings.default_storage):
         _require_mounted(settings.storage)
@@ -50,7 +50,7 @@ def _require_mounted(url: str) -> None:
             raise SettingsError(f"storage: {folder} is in {FSTAB} but not mounted, so a mount would hide your jobs' files; mount it first")
 
 
-def _leaves_default(settings: Settings, store: SqlStore) -> bool:
+def _leaves_default(settings: ServerSettings, store: SqlStore) -> bool:
     old, installation = settings.default_storage, store.installation()
     if settings.storage == old or store.storage() != old or not Path(old, MARKS, installation).exists():
         return False
@@ -60,13 +60,13 @@ def _leaves_default(settings: Settings, store: SqlStore) -> bool:
         raise SettingsError(f"storage: cannot read {settings.storage} ({error}); repair it, or choose another with --storage") from error
 
 
-def _move(settings: Settings, installation: str, say: Callable[[str], None]) -> None:
+def _move(settings: ServerSettings, installation: str, say: Callable[[str], None]) -> None:
     old, url = Path(settings.default_storage), settings.storage
     if (target := local_path(url)) is not None and target.resolve().is_relative_to(old.resolve()):
         raise SettingsError(f"storage: {url} is inside the present storage; choose a folder outside of {old}")
-    if embedded_cluster.find(settings.state_dir) is not None:
+    if embedded_cluster.find_cluster(settings.state_dir) is not None:
         save_and_end_cluster(settings, "must restart to change its storage", say)
-    embedded_cluster.stop(settings.state_dir, keep_snapshots=True)  # the ranks of a lost cluster may still write
+    embedded_cluster.stop_cluster(settings.state_dir, keep_snapshots=True)  # the ranks of a lost cluster may still write
     say(f"copying the files of your jobs to {url} ...")
     markers = open_folder(url).child(MARKS)
     try:
@@ -82,9 +82,9 @@ def _move(settings: Settings, installation: str, say: Callable[[str], None]) -> 
 def _advise_on_old(old: Path, store: SqlStore) -> str:
     reasons = []
     if left := {entry.name for entry in old.iterdir()}.difference(FOLDERS):
-        reasons.append(f"KeepStep has not copied {show_names(left)}")
+        reasons.append(f"KeepStep has not copied {format_file_names(left)}")
     if jobs := [job.id for job in store.open_jobs()[0] if any(str(path) in job.spec.model_dump_json() for path in (old, old.resolve()))]:
-        reasons.append(f"it is named in the spec of {show_names(jobs)}")
+        reasons.append(f"it is named in the spec of {format_file_names(jobs)}")
     if reasons:
         return f"Don't delete {old}: {', and '.join(reasons)}"
     return f"KeepStep no longer uses {old}. Delete it once the present jobs have ended, because their scripts may have saved that path"

@@ -1,4 +1,4 @@
-"""What routes and pages can reach. ``Control.use_cases`` creates it for each request, and needs a principal for that."""
+"""What routes and pages can reach. ``ControlPlane.use_cases`` creates it for each request, and needs a principal for that."""
 
 from __future__ import annotations
 
@@ -7,43 +7,43 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from orchestrator.adapters.db.repositories.queries import JobQueries
-from orchestrator.adapters.storage.bundles import Bundles
+from orchestrator.adapters.storage.bundles import BundleStore
 from orchestrator.adapters.storage.logs import LogStore
-from orchestrator.adapters.storage.uploads import Uploads
-from orchestrator.core.access.permissions import AuditEntry
-from orchestrator.core.lifecycle.group_spec import Roots, storage_url
+from orchestrator.adapters.storage.uploads import UploadStore
+from orchestrator.core.access.permissions import AuditRecord
+from orchestrator.core.lifecycle.group_spec import StorageLayout, storage_url
 from orchestrator.core.model.entities import Job
-from orchestrator.loop.reconciler import Work
-from orchestrator.ports import Clock
+from orchestrator.loop.reconciler import ReconcilerStats
+from orchestrator.ports import WallClock
 from orchestrator.principal import Principal
-from orchestrator.services.accounts.ownership import Ownership
-from orchestrator.services.accounts.projects import Projects
+from orchestrator.services.accounts.ownership import OwnershipService
+from orchestrator.services.accounts.projects import ProjectService
 from orchestrator.services.accounts.storage_quota import StorageQuota
-from orchestrator.services.accounts.users import Users
+from orchestrator.services.accounts.users import UserService
 from orchestrator.services.jobs.checkpoints import CheckpointService
 from orchestrator.services.jobs.deletion import DeletionService
 from orchestrator.services.jobs.drills import DrillService
-from orchestrator.services.jobs.experiments import Reports
-from orchestrator.services.jobs.live_inspection import Live
+from orchestrator.services.jobs.experiments import ReportService
+from orchestrator.services.jobs.live_inspection import LiveJobService
 from orchestrator.services.jobs.planning import JobPlanner
-from orchestrator.services.jobs.profiles import Profiles
+from orchestrator.services.jobs.profiles import ProfileService
 from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.results.costs import Costs
-from orchestrator.services.jobs.results.files import JobFiles
+from orchestrator.services.jobs.results.costs import CostService
+from orchestrator.services.jobs.results.files import JobFileReader
 from orchestrator.services.jobs.results.metric_history import MetricHistory
-from orchestrator.services.jobs.service import Service
+from orchestrator.services.jobs.service import JobService
 from orchestrator.services.jobs.submission import SubmissionService
 from orchestrator.services.jobs.validation import SpecValidator
 from orchestrator.services.node_service import NodeService
-from orchestrator.services.notifications.receivers import Targets
+from orchestrator.services.notifications.receivers import ReceiverService
 
 
-class Status(Protocol):
+class ServerHealth(Protocol):
     """The health of the server itself. It reveals nothing about jobs or nodes, so it needs no principal."""
 
     def pass_age_s(self) -> float | None: ...
 
-    def work(self) -> Work | None: ...
+    def work(self) -> ReconcilerStats | None: ...
 
     def cluster_problem(self) -> str | None: ...
 
@@ -57,7 +57,7 @@ class UseCases:
     """Everything that ``principal`` can ask for. ``use_ticket``: see ``SqlStore``. ``audit``: see ``SqlAudit.page``."""
 
     principal: Principal
-    service: Service
+    service: JobService
     validator: SpecValidator
     submission: SubmissionService
     planner: JobPlanner
@@ -67,25 +67,25 @@ class UseCases:
     references: DataReferences
     queries: JobQueries
     nodes: NodeService
-    costs: Costs
-    profiles: Profiles
-    bundles: Bundles
-    roots: Roots
-    clock: Clock
-    status: Status
+    costs: CostService
+    profiles: ProfileService
+    bundles: BundleStore
+    roots: StorageLayout
+    clock: WallClock
+    status: ServerHealth
     use_ticket: Callable[[str, float], bool]
-    live: Live
-    users: Users
-    projects: Projects
-    ownership: Ownership
-    audit: Callable[[Mapping[str, str], float | None, int, str | None], tuple[list[AuditEntry], str | None]]
-    reports: Reports
-    targets: Targets
+    live: LiveJobService
+    users: UserService
+    projects: ProjectService
+    ownership: OwnershipService
+    audit: Callable[[Mapping[str, str], float | None, int, str | None], tuple[list[AuditRecord], str | None]]
+    reports: ReportService
+    targets: ReceiverService
     storage_quota: StorageQuota
 
     @property
-    def uploads(self) -> Uploads:
-        return Uploads(self.roots.uploads)
+    def uploads(self) -> UploadStore:
+        return UploadStore(self.roots.uploads)
 
     def folder_of(self, job: Job) -> str:
         """For a sweep, return the folder of its best member."""
@@ -94,8 +94,8 @@ class UseCases:
     def metrics_of(self, job: Job) -> MetricHistory:
         return MetricHistory(self.folder_of(job))
 
-    def files_of(self, job: Job) -> JobFiles:
-        return JobFiles(job.id, self.folder_of(job), job.spec.outputs)
+    def files_of(self, job: Job) -> JobFileReader:
+        return JobFileReader(job.id, self.folder_of(job), job.spec.outputs)
 
     def logs_of(self, job: Job) -> LogStore:
         return LogStore(self.folder_of(job))

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.schema import upgrade
+from orchestrator.adapters.db.schema import upgrade_schema
 from orchestrator.adapters.db.store import SqlStore
 
 pytest.register_assert_rewrite(
@@ -82,7 +82,7 @@ def upgraded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A migrated, empty SQLite database. Copying it is a hundred times faster than migrating."""
     path = tmp_path_factory.mktemp("upgraded") / "keepstep.db"
     engine = open_engine(f"sqlite:///{path}")
-    upgrade(engine)
+    upgrade_schema(engine)
     engine.dispose()
     return path
 

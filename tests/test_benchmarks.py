@@ -15,7 +15,7 @@ import pytest
 from benchmarks import busy_queue, scheduler
 from benchmarks.bad_month.progress import Progress
 from benchmarks.bad_month.schedule import OUTAGES, Fault, plan_strikes
-from orchestrator.core.model.workloads import Rules
+from orchestrator.core.model.workloads import SchedulerConfig
 
 FOLDER = Path(__file__).parents[1] / "benchmarks"
 OLD, NEW = 11, 22
@@ -170,7 +170,7 @@ def test_a_70b_model_on_8192_ranks_commits_a_small_manifest(monkeypatch: pytest.
 @pytest.mark.slow
 def test_short_jobs_first_shorten_the_mean_wait_and_waste_little() -> None:
     rows = scheduler.made_up(4, 300)
-    fifo, short = (scheduler.figures(*scheduler.replay(rows, 4, Rules(order), 20.0)) for order in ("fifo", "least_run_time"))
+    fifo, short = (scheduler.figures(*scheduler.replay(rows, 4, SchedulerConfig(order), 20.0)) for order in ("fifo", "least_run_time"))
     assert 0 < 2 * short["mean_wait_h"] < fifo["mean_wait_h"]
     assert 0 < fifo["waste"] < short["waste"] < 0.01
 

@@ -17,7 +17,7 @@ from packaging.utils import canonicalize_name
 
 from keepstep.cli.main import SERVER_COMMANDS
 from keepstep.frameworks.site.sitecustomize import PATH_LINE
-from keepstep.frameworks.versions import SUPPORTED, TESTED, untested_libraries
+from keepstep.frameworks.versions import SUPPORTED, TESTED, find_untested_libraries
 
 pytestmark = pytest.mark.slow
 
@@ -137,6 +137,6 @@ def test_the_extras_begin_at_the_oldest_version_and_we_test_with_the_preferred_o
 def test_another_version_gets_a_warning(monkeypatch: pytest.MonkeyPatch, version: str, warns: bool) -> None:
     monkeypatch.setitem(sys.modules, "pytorch_lightning", SimpleNamespace(__version__=version))
     monkeypatch.delitem(sys.modules, "keepstep.integrations.lightning.callback", raising=False)
-    assert [*untested_libraries()] == []
+    assert [*find_untested_libraries()] == []
     monkeypatch.setitem(sys.modules, "keepstep.integrations.lightning.callback", SimpleNamespace())
-    assert [f"uses pytorch_lightning {version}, but" in text for text in untested_libraries()] == [True] * warns
+    assert [f"uses pytorch_lightning {version}, but" in text for text in find_untested_libraries()] == [True] * warns

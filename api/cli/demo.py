@@ -22,8 +22,8 @@ from rich import markup
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
-from api.cli.temporary_server import NotStarted, NotStopped, temporary_server, time_limit
-from keepstep.cli.output.terminal import own, visible
+from api.cli.temporary_server import ServerStartError, ServerStopError, temporary_server, time_limit
+from keepstep.cli.output.terminal import escape_controls, raw_stream
 from keepstep.client.client import Client
 from keepstep.client.submission import job_file
 from keepstep.client.transport import StreamEvent
@@ -41,18 +41,18 @@ DEVICE_LINE = re.compile(r"device=(\w+)(:\d+)?$")
 WEIGHTS_LINE = re.compile(r"weights=([0-9a-f]{64})")
 
 
-class DemoFailed(Exception):
+class DemoError(Exception):
     """The demo did not prove an exact recovery; the text says why."""
 
 
-def run(wait: bool | None, gpus: bool, steps: int) -> int:
+def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
     """Return the exit code: 0 if the recovery was exact, 1 if not, 130 after Ctrl-C before the result.
 
     ``wait``: keep the server running at the end, to show the web page; None: only for a person at a terminal.
     ``gpus``: give each node a GPU. ``steps``: of each run."""
-    console = Console(file=own(sys.stdout), highlight=False, width=None if sys.stdout.isatty() else UNWRAPPED)
+    console = Console(file=raw_stream(sys.stdout), highlight=False, width=None if sys.stdout.isatty() else UNWRAPPED)
     if gpus and (problem := _gpu_problem()):
-        console.print(f"[red]the demo cannot start:[/] {escape(problem)}")
+        console.print(f"[red]the demo cannot start:[/] {escape_markup(problem)}")
         return 1
     size = ["--nodes", str(NODES), *(["--gpus-per-node", "1"] if gpus else [])]
     console.print(f"[bold]1.[/] keepstep up {' '.join(size)}   (SQLite, Ray with two local nodes, control loop, API)")
@@ -63,26 +63,28 @@ def run(wait: bool | None, gpus: bool, steps: int) -> int:
     try:
         with time_limit(LIMIT_S), temporary_server(folder, *size) as client:
             console.print(f"   listens at {client.address} after {time.monotonic() - started:.1f} s")
-            _play(client, console, gpus, steps)
-            if _attended() if wait is None else wait:
+            _run_and_compare(client, console, gpus, steps)
+            if _is_interactive() if wait is None else wait:
                 _show_page(client, console, folder)
             else:
                 console.print("To see such a run in your browser, use `keepstep demo --wait`.")
         return 0
-    except NotStopped as error:
-        if isinstance(error.__context__, DemoFailed | NotStarted | TimeoutError):
-            console.print(f"[red]the demo failed:[/] {escape(str(error.__context__))}")
-        console.print(f"[red]the demo could not stop its server:[/] {escape(str(error))}\nstop it with: keepstep down --state-dir {folder}")
+    except ServerStopError as error:
+        if isinstance(error.__context__, DemoError | ServerStartError | TimeoutError):
+            console.print(f"[red]the demo failed:[/] {escape_markup(str(error.__context__))}")
+        console.print(
+            f"[red]the demo could not stop its server:[/] {escape_markup(str(error))}\nstop it with: keepstep down --state-dir {folder}"
+        )
         return 1
-    except (DemoFailed, NotStarted, TimeoutError) as error:
-        console.print(f"[red]the demo failed:[/] {escape(str(error))}")
+    except (DemoError, ServerStartError, TimeoutError) as error:
+        console.print(f"[red]the demo failed:[/] {escape_markup(str(error))}")
         return 1
     except KeyboardInterrupt:
         console.print("stopped; nothing keeps running")
         return 130
 
 
-def _attended() -> bool:
+def _is_interactive() -> bool:
     """Return whether a person can press Enter. Some CI systems have a terminal too."""
     try:
         return sys.stdout.isatty() and not os.environ.get("CI") and os.tcgetpgrp(0) == os.getpgrp()
@@ -98,7 +100,7 @@ def _show_page(client: Client, console: Console, folder: Path) -> None:
     with suppress(KeyboardInterrupt, OSError):
         console.print(
             f"\n[bold]7.[/] See the run, its loss curve and the kill in your browser:\n\n   {link}\n\n"
-            f"   The link signs you in once, within 5 minutes. After that, use the token in {escape(str(folder / 'token'))}.\n"
+            f"   The link signs you in once, within 5 minutes. After that, use the token in {escape_markup(str(folder / 'token'))}.\n"
             f"   Press Enter to stop the server and delete the run. Otherwise that happens in {WAIT_S // 60} minutes.",
             soft_wrap=True,
         )
@@ -118,7 +120,7 @@ def _gpu_problem() -> str | None:
 
 
 @dataclass(frozen=True)
-class Trained:
+class DemoResult:
     """The result of one training run: the hash of its weights, the text it generated, repeated steps and incidents."""
 
     weights: str | None
@@ -127,36 +129,36 @@ class Trained:
     incidents: Sequence[Incident]
 
 
-def require_equal(interrupted: Trained, uninterrupted: Trained) -> None:
+def require_equal(interrupted: DemoResult, uninterrupted: DemoResult) -> None:
     """Raise DemoFailed unless the first run recovered from the kill, the second had no failure, and their weights are equal."""
     if not any(i["recovery_seconds"] is not None for i in interrupted.incidents):
-        raise DemoFailed("the job has no recovered incident, although a rank was killed")
+        raise DemoError("the job has no recovered incident, although a rank was killed")
     for incident in interrupted.incidents:
         if incident["verification"] == "differs":
-            raise DemoFailed(f"the resume differs: {incident['verification_detail']}")
+            raise DemoError(f"the resume differs: {incident['verification_detail']}")
     if uninterrupted.incidents:
-        raise DemoFailed(f"the run without a kill failed too: {uninterrupted.incidents[0]['message']}")
+        raise DemoError(f"the run without a kill failed too: {uninterrupted.incidents[0]['message']}")
     if interrupted.weights is None or uninterrupted.weights is None:
-        raise DemoFailed("a run ended without printing the hash of its weights")
+        raise DemoError("a run ended without printing the hash of its weights")
     if interrupted.weights != uninterrupted.weights:
-        raise DemoFailed(f"the weights differ: {interrupted.weights} with the kill, {uninterrupted.weights} without it")
+        raise DemoError(f"the weights differ: {interrupted.weights} with the kill, {uninterrupted.weights} without it")
 
 
-def _play(client: Client, console: Console, gpus: bool, steps: int) -> None:
-    interrupted = _Training(client, console, "interrupted", gpus, steps, kill_at=steps // 3).follow()
-    uninterrupted = _Training(client, console, "uninterrupted", gpus, steps, kill_at=None).follow()
+def _run_and_compare(client: Client, console: Console, gpus: bool, steps: int) -> None:
+    interrupted = _DemoTraining(client, console, "interrupted", gpus, steps, kill_at=steps // 3).follow()
+    uninterrupted = _DemoTraining(client, console, "uninterrupted", gpus, steps, kill_at=None).follow()
     require_equal(interrupted, uninterrupted)
     lost = sum(i["recovery_seconds"] or 0.0 for i in interrupted.incidents)
     console.print("[bold]6.[/] Text from the trained model, and the SHA-256 of its weights:\n")
-    console.print(visible(interrupted.text), style="cyan", markup=False)
+    console.print(escape_controls(interrupted.text), style="cyan", markup=False)
     console.print(f"\n  interrupted    {interrupted.weights}\n  uninterrupted  {uninterrupted.weights}", soft_wrap=True)
     console.print(
-        f"\n[bold green]EQUAL, bit for bit.[/] The kill cost {lost:.2f} s and repeated {_steps(interrupted.again)}. "
+        f"\n[bold green]EQUAL, bit for bit.[/] The kill cost {lost:.2f} s and repeated {_format_steps(interrupted.again)}. "
         "KeepStep recovered on its own."
     )
 
 
-class _Training:
+class _DemoTraining:
     """Runs the example and shows its progress. Kills rank 1 when step ``kill_at`` is done, if given."""
 
     def __init__(self, client: Client, console: Console, name: str, gpus: bool, steps: int, kill_at: int | None) -> None:
@@ -168,7 +170,7 @@ class _Training:
         self._weights: str | None = None
         self._written: list[str] = []
 
-    def follow(self) -> Trained:
+    def follow(self) -> DemoResult:
         self._job = self._submit()
         number, kind = ("2", "PyTorch DDP on 2 nodes") if self._kill_at else ("5", "the same job without a kill")
         self._console.print(f"[bold]{number}.[/] keepstep submit -f {EXAMPLE.parent.name}/{EXAMPLE.name}\n   {self._job}: {kind}")
@@ -186,7 +188,7 @@ class _Training:
         return self._ended()
 
     def _submit(self) -> str:
-        example = job_file.read(EXAMPLE)
+        example = job_file.read_job_file(EXAMPLE)
         command = ["python", "train.py", "--steps", str(self._total), "--sample", str(self._total * 2 // 3)]
         command += ["--deterministic"] if self._gpus else []
         resources = example.spec["resources"] | {"gpus_per_node": int(self._gpus)}
@@ -195,7 +197,7 @@ class _Training:
 
     def _show_device(self, kind: str) -> None:
         if self._gpus and kind == "cpu":
-            raise DemoFailed("the job got GPUs, but trains on CPUs")
+            raise DemoError("the job got GPUs, but trains on CPUs")
         if not self._steps:
             self._console.print("   trains on CPUs" if kind == "cpu" else f"   trains on GPUs ({kind}), with deterministic kernels")
 
@@ -228,35 +230,35 @@ class _Training:
             if incident["recovery_seconds"] is not None and incident["verification"]:
                 self._recovery_shown = True
                 phases = ", ".join(f"{name} {ms:.0f}" for name, ms in incident["phases_ms"].items())
-                seconds, again = incident["recovery_seconds"], _steps(incident["lost_steps"])
+                seconds, again = incident["recovery_seconds"], _format_steps(incident["lost_steps"])
                 self._console.print(
                     f"[bold]4.[/] [green]recovered in {seconds:.2f} s[/], {again} lost, "
-                    f"state from {incident['restored_from']}\n   {escape(incident['message'])}\n   phases in ms: {phases}"
+                    f"state from {incident['restored_from']}\n   {escape_markup(incident['message'])}\n   phases in ms: {phases}"
                 )
                 self._show_verification(incident)
 
     def _show_verification(self, incident: Incident) -> None:
         color = "green" if incident["verification"] == "exact" else "yellow"
-        repeated = f"{_steps(incident['verification_steps'])} repeated on purpose"
+        repeated = f"{_format_steps(incident['verification_steps'])} repeated on purpose"
         self._console.print(f"   [{color}]verification: {incident['verification']}[/], {repeated}")
-        self._console.print(f"   {escape(incident['verification_detail'])}")
+        self._console.print(f"   {escape_markup(incident['verification_detail'])}")
 
-    def _ended(self) -> Trained:
+    def _ended(self) -> DemoResult:
         job = self._client.get(self._job)
         if job["state"] != "SUCCEEDED":
-            raise DemoFailed(f"the job ended as {job['state']}: {job['message']}")
+            raise DemoError(f"the job ended as {job['state']}: {job['message']}")
         if self._killed and not self._recovery_shown:
             self._show_recovery()
         missing = sorted(set(range(1, self._total + 1)) - set(self._steps))
         if missing:
-            raise DemoFailed(f"the job's log lacks steps {missing[:10]}")
-        return Trained(self._weights, "".join(self._written).strip(), len(self._steps) - self._total, self._client.incidents(self._job))
+            raise DemoError(f"the job's log lacks steps {missing[:10]}")
+        return DemoResult(self._weights, "".join(self._written).strip(), len(self._steps) - self._total, self._client.incidents(self._job))
 
 
-def escape(text: str) -> str:
+def escape_markup(text: str) -> str:
     """Escape control characters and Rich markup in text from jobs and programs."""
-    return markup.escape(visible(text))
+    return markup.escape(escape_controls(text))
 
 
-def _steps(count: int | None) -> str:
+def _format_steps(count: int | None) -> str:
     return "an unknown number of steps" if count is None else f"{count} step{'' if count == 1 else 's'}"

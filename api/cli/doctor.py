@@ -22,10 +22,10 @@ import httpx
 
 from api.cli import node_doctor
 from api.server.port_guard import bind_beside_guards
-from keepstep.client.discovery import TOKEN_FILE, record
+from keepstep.client.discovery import TOKEN_FILE, read_server_record
 from keepstep.client.errors import SettingsError
-from keepstep.client.transport import trusted
-from keepstep.frameworks.registry import BASES, one_of
+from keepstep.client.transport import build_ssl_context
+from keepstep.frameworks.registry import BASES, format_choices
 from orchestrator import maintenance, state_folder
 from orchestrator.adapters.ray import tls
 from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
@@ -36,12 +36,12 @@ from orchestrator.adapters.storage import access
 from orchestrator.adapters.storage.access import inspect_isolation
 from orchestrator.core.access.isolation import isolation_gaps, shared_projects
 from orchestrator.errors import Locked, Unavailable
-from orchestrator.settings import Settings, secrets_keys
+from orchestrator.settings import ServerSettings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
-from workers.health.admission import GIB, MAX_CLOCK_SKEW_S, Finding, Problem, check_shared_memory, run_check
+from workers.health.admission import GIB, MAX_CLOCK_SKEW_S, AdmissionError, Finding, check_shared_memory, run_check
 from workers.storage.folders import local_path, open_folder
 from workers.system import memory_limits
-from workers.system.private_files import OTHERS, is_open, unsafe_above
+from workers.system.private_files import OTHERS, find_unsafe_parent, is_accessible
 from workers.system.unix_users import TURN_ON_TLS
 
 MIN_DISK = 5 * GIB
@@ -50,19 +50,19 @@ CONNECT_S = 3.0
 PACKAGES = [row.extra for row in BASES.values() if row.extra]
 
 
-def examine_all(settings: Settings) -> list[Finding]:
+def examine_all(settings: ServerSettings) -> list[Finding]:
     """Check the server and its nodes, or a machine that has joined a cluster."""
-    if node_doctor.has_joined(settings) and record(settings.state_dir) is None:
-        return [*node_doctor.examine_member(settings), run_check("open files", _open_files, settings)]
-    return examine(settings) + node_doctor.examine_nodes(settings)
+    if node_doctor.has_joined(settings) and read_server_record(settings.state_dir) is None:
+        return [*node_doctor.examine_member(settings), run_check("open files", _check_open_files, settings)]
+    return examine_server(settings) + node_doctor.examine_nodes(settings)
 
 
-def examine(settings: Settings) -> list[Finding]:
+def examine_server(settings: ServerSettings) -> list[Finding]:
     """Run the server's checks, in the order of ``CHECKS``."""
     return [run_check(name, check, settings) for name, check in CHECKS.items()]
 
 
-def _versions(_: Settings) -> str:
+def _check_versions(_: ServerSettings) -> str:
     found = []
     for name in ("keepstep", "ray", *PACKAGES):
         try:
@@ -71,83 +71,85 @@ def _versions(_: Settings) -> str:
             continue
     text = f"Python {sys.version.split()[0]}, {', '.join(found)}"
     if not any(f.split()[0] in PACKAGES for f in found):
-        extras = one_of([f"keepstep[{row.extra}]" for row in BASES.values() if row.extra and row.adapter])
-        raise Problem(f"{text}: no framework", f"install {extras} on every node that trains")
+        extras = format_choices([f"keepstep[{row.extra}]" for row in BASES.values() if row.extra and row.adapter])
+        raise AdmissionError(f"{text}: no framework", f"install {extras} on every node that trains")
     return text
 
 
-def _state_folder(settings: Settings) -> str:
+def _check_state_folder(settings: ServerSettings) -> str:
     folder = settings.state_dir
     if not folder.exists():
         return f"{folder} does not exist yet; `keepstep up` creates it"
     if (problem := state_folder.access_problem(folder)) is not None:
-        raise Problem(*problem)
+        raise AdmissionError(*problem)
     _check_not_replaceable(folder)
     if not os.access(folder, os.W_OK | os.X_OK):
-        raise Problem(f"you cannot write to {folder}", "change its permissions, or choose another folder with --state-dir")
+        raise AdmissionError(f"you cannot write to {folder}", "change its permissions, or choose another folder with --state-dir")
     token = folder / TOKEN_FILE
-    if _open_to_others(token):
-        raise Problem(f"other users can read {token}", f"run `chmod 600 {token}`; for a new token, delete it and restart the server")
-    if opened := sorted(str(file) for file in folder.iterdir() if file.is_file() and _open_to_others(file)):
-        raise Problem(f"other users can read {', '.join(opened)}", f"run `chmod 600 {' '.join(opened)}`")
+    if _is_open_to_others(token):
+        raise AdmissionError(f"other users can read {token}", f"run `chmod 600 {token}`; for a new token, delete it and restart the server")
+    if opened := sorted(str(file) for file in folder.iterdir() if file.is_file() and _is_open_to_others(file)):
+        raise AdmissionError(f"other users can read {', '.join(opened)}", f"run `chmod 600 {' '.join(opened)}`")
     return str(folder)
 
 
 def _check_not_replaceable(folder: Path) -> None:
-    if (above := unsafe_above(folder)) is not None:
-        raise Problem(f"every user of this machine can replace {folder}", f"run `chmod +t {above}`")
+    if (above := find_unsafe_parent(folder)) is not None:
+        raise AdmissionError(f"every user of this machine can replace {folder}", f"run `chmod +t {above}`")
 
 
-def _open_to_others(file: Path) -> bool:
+def _is_open_to_others(file: Path) -> bool:
     return file.exists() and file.stat().st_mode & OTHERS != 0
 
 
-def _secrets(settings: Settings) -> str:
+def _check_secrets(settings: ServerSettings) -> str:
     """Check that the secrets in the database can be decrypted."""
     file = settings.state_dir / KEY_FILE
-    if settings.secrets_key is None and _open_to_others(file):
-        raise Problem(f"other users can read {file}", f"run `chmod 600 {file}`; if someone has read it, replace your jobs' secrets")
+    if settings.secrets_key is None and _is_open_to_others(file):
+        raise AdmissionError(f"other users can read {file}", f"run `chmod 600 {file}`; if someone has read it, replace your jobs' secrets")
     try:
         keys = secrets_keys(settings, make=False)
     except SettingsError as error:
-        raise Problem(str(error), f"restore {file} from a backup") from error
+        raise AdmissionError(str(error), f"restore {file} from a backup") from error
     try:
         jobs = maintenance.try_secrets(settings, keys)
     except Locked as error:
         remedy = f"restore {file} from a backup, or set KEEPSTEP_SECRETS_KEY to the original key and restart the server"
-        raise Problem(str(error), remedy) from error
+        raise AdmissionError(str(error), remedy) from error
     return f"the secrets of {jobs} jobs can be decrypted" if jobs else "no job has secrets"
 
 
-def _database(settings: Settings) -> str:
-    shown = maintenance.database_shown(settings)
+def _check_database(settings: ServerSettings) -> str:
+    shown = maintenance.redact_database_url(settings)
     try:
         found = maintenance.missing_revisions(settings)
     except Unavailable as error:
-        raise Problem(f"{shown}: {error}", "start the database, or correct KEEPSTEP_DATABASE_URL") from error
+        raise AdmissionError(f"{shown}: {error}", "start the database, or correct KEEPSTEP_DATABASE_URL") from error
     if found is None:
         return f"{shown} does not exist yet; `keepstep up` creates it"
     missing, took = found
     if missing:
-        raise Problem(f"{shown}: the schema lacks revisions {', '.join(missing)}", "run `keepstep db upgrade`")
+        raise AdmissionError(f"{shown}: the schema lacks revisions {', '.join(missing)}", "run `keepstep db upgrade`")
     return f"{shown} answers in {took * 1000:.0f} ms; the schema is up to date"
 
 
-def _cluster(settings: Settings) -> str:
+def _check_cluster(settings: ServerSettings) -> str:
     address = settings.ray_address
     if address is None:
-        cluster = embedded_cluster.find(settings.state_dir)
+        cluster = embedded_cluster.find_cluster(settings.state_dir)
         if cluster is None:
             return "no embedded cluster is running; `keepstep up` starts one"
-        if opened := [str(folder) for folder in cluster_record.folders(cluster) if folder.exists() and is_open(folder)]:
-            raise Problem(f"other users can open {', '.join(opened)}", f"run `chmod 700 {' '.join(opened)}`")
+        if opened := [str(folder) for folder in cluster_record.cluster_folders(cluster) if folder.exists() and is_accessible(folder)]:
+            raise AdmissionError(f"other users can open {', '.join(opened)}", f"run `chmod 700 {' '.join(opened)}`")
         if cluster.host:
             return f"embedded, open to other machines at {cluster.address}"
         return f"embedded, {cluster.nodes} nodes at {cluster.address}"
     try:
         check_reachable(address)
     except Unavailable as error:
-        raise Problem(str(error), "start Ray there, or set KEEPSTEP_RAY_ADDRESS to host:port of the Ray head, without ray://") from error
+        raise AdmissionError(
+            str(error), "start Ray there, or set KEEPSTEP_RAY_ADDRESS to host:port of the Ray head, without ray://"
+        ) from error
     return _compare_versions(address)
 
 
@@ -157,15 +159,15 @@ def _compare_versions(address: str) -> str:
     except Unavailable as error:  # this shell may lack the server's token
         return f"{address} accepts connections, but its version is unknown: {error}"
     if mismatch:
-        raise Problem(mismatch, "start Ray with this machine's versions on all nodes, as `keepstep head` does")
+        raise AdmissionError(mismatch, "start Ray with this machine's versions on all nodes, as `keepstep head` does")
     return f"{address} runs the same Ray and Python as this machine. Nodes from `ray start` need RAY_memory_monitor_refresh_ms=0"
 
 
-def _storage(settings: Settings) -> str:
+def _check_storage(settings: ServerSettings) -> str:
     if "://" not in settings.storage and not Path(settings.storage).exists():
         return f"{settings.storage} does not exist yet; `keepstep up` creates it"
-    if (problem := access.access_problem(settings.storage)) is not None:
-        raise Problem(*problem)
+    if (problem := access.find_access_problem(settings.storage)) is not None:
+        raise AdmissionError(*problem)
     if (local := local_path(settings.storage)) is not None:
         _check_not_replaceable(local)
     folder = open_folder(settings.storage)
@@ -174,9 +176,11 @@ def _storage(settings: Settings) -> str:
     try:
         folder.write(name, [content])
         if b"".join(folder.read(name)) != content:
-            raise Problem(f"{settings.storage} returned different bytes than were written", "do not store checkpoints there")
+            raise AdmissionError(f"{settings.storage} returned different bytes than were written", "do not store checkpoints there")
     except OSError as error:
-        raise Problem(f"{settings.storage}: {error}", "make it writable for this user, or choose another with KEEPSTEP_STORAGE") from error
+        raise AdmissionError(
+            f"{settings.storage}: {error}", "make it writable for this user, or choose another with KEEPSTEP_STORAGE"
+        ) from error
     finally:
         folder.remove(name)
     took = (time.perf_counter() - began) * 1000
@@ -184,48 +188,54 @@ def _storage(settings: Settings) -> str:
         return f"{settings.storage} writes and reads back 4 KiB in {took:.0f} ms"
     free = shutil.disk_usage(settings.storage).free
     if free < MIN_DISK:
-        raise Problem(f"{settings.storage} has {free / GIB:.1f} GiB free", f"free {MIN_DISK // GIB} GiB plus room for several checkpoints")
+        raise AdmissionError(
+            f"{settings.storage} has {free / GIB:.1f} GiB free", f"free {MIN_DISK // GIB} GiB plus room for several checkpoints"
+        )
     return f"{settings.storage} writes and reads back 4 KiB in {took:.0f} ms, {free / GIB:.0f} GiB free"
 
 
-def _isolation(settings: Settings) -> str:
+def _check_isolation(settings: ServerSettings) -> str:
     if not maintenance.database_exists(settings):
         return "unknown: this state folder has no server's database. Run this on the server"
     try:
-        projects, users = maintenance.people(settings)
+        projects, users = maintenance.read_accounts(settings)
     except Unavailable:
         return "unknown until the database answers"
     if gaps := isolation_gaps(projects, users, inspect_isolation(settings.storage)):
-        raise Problem(". ".join(gaps), "see “Keep jobs apart” in the guide “Share a cluster”")
+        raise AdmissionError(". ".join(gaps), "see “Keep jobs apart” in the guide “Share a cluster”")
     shared = projects if settings.isolate_admins else shared_projects(projects, users)
     names = [project.name for project in projects if project.unix_user or project in shared]
     if not names:
         return "only admins can run jobs"
     if settings.ray_address is None:  # else other machines run them, and each job says what is missing there
         if os.geteuid() != 0:
-            raise Problem("the built-in cluster cannot switch to the Unix users of projects", "run `keepstep up` as root")
-        if (problem := memory_limits.problem()) is not None:
-            raise Problem(f"memory_gb is not enforced: {problem}", "let this process create cgroups")
+            raise AdmissionError("the built-in cluster cannot switch to the Unix users of projects", "run `keepstep up` as root")
+        if (problem := memory_limits.find_cgroup_problem()) is not None:
+            raise AdmissionError(f"memory_gb is not enforced: {problem}", "let this process create cgroups")
     elif tls.lacks_tls(settings.ray_address):
-        raise Problem(f"Ray does not use TLS, so jobs of these projects will fail: {', '.join(names)}", TURN_ON_TLS)
+        raise AdmissionError(f"Ray does not use TLS, so jobs of these projects will fail: {', '.join(names)}", TURN_ON_TLS)
     return f"these projects have their own Unix users: {', '.join(names)}"
 
 
-def _server(settings: Settings) -> str:
-    found = record(settings.state_dir)
+def _check_server(settings: ServerSettings) -> str:
+    found = read_server_record(settings.state_dir)
     if found is None:
         return "no server is running on this state folder; `keepstep up` starts one"
     try:
-        answer = httpx.get(f"{found.address}/readyz", timeout=CONNECT_S, trust_env=False, verify=trusted(found.address, found.certificate))
+        answer = httpx.get(
+            f"{found.address}/readyz", timeout=CONNECT_S, trust_env=False, verify=build_ssl_context(found.address, found.certificate)
+        )
         detail = str(answer.json()["detail"])
     except (httpx.HTTPError, ValueError, KeyError) as error:
-        raise Problem(f"{found.address} does not answer: {error}", "see server.log; if the server is gone, run `keepstep up`") from error
+        raise AdmissionError(
+            f"{found.address} does not answer: {error}", "see server.log; if the server is gone, run `keepstep up`"
+        ) from error
     if answer.status_code != httpx.codes.OK:
-        raise Problem(f"{found.address} is not ready: {detail}", "see server.log")
+        raise AdmissionError(f"{found.address} is not ready: {detail}", "see server.log")
     return f"{found.address} is ready: {detail}"
 
 
-def _port(settings: Settings) -> str:
+def _check_port(settings: ServerSettings) -> str:
     if settings.cluster_host:
         resolve_host(settings.cluster_host)
     with socket.socket(socket.AF_INET6 if ":" in settings.host else socket.AF_INET) as probe:
@@ -233,41 +243,43 @@ def _port(settings: Settings) -> str:
         try:
             bind_beside_guards(probe, (settings.host, settings.port))
         except OSError as error:
-            found = record(settings.state_dir)
+            found = read_server_record(settings.state_dir)
             if found is not None and urlsplit(found.address).port == settings.port:
                 return f"the server of this state folder listens on {settings.host}:{settings.port}"
-            raise Problem(f"{settings.host}:{settings.port}: {error.strerror}", "choose another with --port; 0 picks a free one") from error
+            raise AdmissionError(
+                f"{settings.host}:{settings.port}: {error.strerror}", "choose another with --port; 0 picks a free one"
+            ) from error
     return f"{settings.host}:{settings.port} is free"
 
 
-def _clock(settings: Settings) -> str:
+def _check_clock(settings: ServerSettings) -> str:
     """Compare this machine's clock with PostgreSQL's: times from both appear in one history."""
-    ahead = maintenance.clock_ahead(settings)
+    ahead = maintenance.measure_clock_offset(settings)
     if ahead is None:
         return "SQLite uses this machine's clock"
     if abs(ahead) > MAX_CLOCK_SKEW_S:
-        raise Problem(f"the database's clock is {ahead:+.1f} s off this machine's", "synchronize both machines with NTP or chrony")
+        raise AdmissionError(f"the database's clock is {ahead:+.1f} s off this machine's", "synchronize both machines with NTP or chrony")
     return f"the database's clock is {ahead:+.2f} s off this machine's"
 
 
-def _open_files(_: Settings) -> str:
+def _check_open_files(_: ServerSettings) -> str:
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if limit < MIN_OPEN_FILES:
-        raise Problem(f"a process may open {limit} files", f"raise the limit to at least {MIN_OPEN_FILES}: `ulimit -n 65536`")
+        raise AdmissionError(f"a process may open {limit} files", f"raise the limit to at least {MIN_OPEN_FILES}: `ulimit -n 65536`")
     return f"a process may open {limit} files"
 
 
-CHECKS: dict[str, Callable[[Settings], str]] = {
-    "versions": _versions,
-    "state folder": _state_folder,
-    "database": _database,
-    "secrets": _secrets,
-    "cluster": _cluster,
-    "storage": _storage,
+CHECKS: dict[str, Callable[[ServerSettings], str]] = {
+    "versions": _check_versions,
+    "state folder": _check_state_folder,
+    "database": _check_database,
+    "secrets": _check_secrets,
+    "cluster": _check_cluster,
+    "storage": _check_storage,
     "shared memory": lambda _: check_shared_memory(),
-    "isolation": _isolation,
-    "server": _server,
-    "port": _port,
-    "clock": _clock,
-    "open files": _open_files,
+    "isolation": _check_isolation,
+    "server": _check_server,
+    "port": _check_port,
+    "clock": _check_clock,
+    "open files": _check_open_files,
 }

@@ -17,10 +17,10 @@ from orchestrator.adapters.ray.node_survey import survey_nodes
 from orchestrator.adapters.storage.location_check import MARKS
 from orchestrator.core.nodes.names import HEAD
 from orchestrator.errors import Unavailable
-from orchestrator.settings import Settings
-from workers.health.admission import Finding, Problem, run_check
+from orchestrator.settings import ServerSettings
+from workers.health.admission import AdmissionError, Finding, run_check
 from workers.health.inspector import examine_machine
-from workers.health.storage_proof import StorageUnusable, not_shared, require_writable
+from workers.health.storage_proof import StorageUnusable, build_not_shared_error, require_writable
 
 ROWS = 3  # for each check and outcome, and one more for all other nodes
 LOST = Finding("answer", False, "it has left the cluster", "start it again, or see `keepstep node get NODE` if it is gone for good")
@@ -34,23 +34,23 @@ class NodesFinding(Finding):
     nodes: tuple[str, ...] = ()
 
 
-def examine_nodes(settings: Settings) -> list[Finding]:
+def examine_nodes(settings: ServerSettings) -> list[Finding]:
     """Check all nodes of the server's cluster. Returns nothing if the built-in cluster does not run."""
     try:
         if settings.ray_address is not None:
             found = survey_nodes(settings.ray_address, {}, settings.storage)
-        elif (cluster := embedded_cluster.find(settings.state_dir)) is not None:
+        elif (cluster := embedded_cluster.find_cluster(settings.state_dir)) is not None:
             found = survey_nodes(cluster.address, cluster.ray_variables, settings.storage)
             found = [(name, finding) for name, finding in found if name != HEAD or not finding.ok]  # its machine is listed as a node
         else:
             return []
-        absent = find_absent(settings, {name for name, _ in found})
+        absent = find_absent_nodes(settings, {name for name, _ in found})
     except (Unavailable, SettingsError, OSError) as error:
         return [Finding("nodes", False, f"not checked: {error}", "run this beside a running server, with its user and its variables")]
     return group_findings([*absent, *found])
 
 
-def find_absent(settings: Settings, present: Collection[str]) -> list[tuple[str, Finding]]:
+def find_absent_nodes(settings: ServerSettings, present: Collection[str]) -> list[tuple[str, Finding]]:
     """Return a finding for each other node that the server lists. Raises SettingsError, Unavailable."""
     absent = (record for record in maintenance.list_workers(settings) if record.name not in present)
     return sorted((record.name, SHUT_DOWN if record.is_shut_down else LOST) for record in absent)
@@ -77,13 +77,13 @@ def _as_row(group: Sequence[tuple[str, Finding]]) -> NodesFinding:
     return NodesFinding(f"node {first.name}", first.ok, f"{listed}{example}: {first.detail}", first.remedy, names)
 
 
-def has_joined(settings: Settings) -> bool:
+def has_joined(settings: ServerSettings) -> bool:
     return (settings.state_dir / membership.FILE).exists()
 
 
-def examine_member(settings: Settings) -> list[Finding]:
+def examine_member(settings: ServerSettings) -> list[Finding]:
     """Check a machine that has joined a cluster. It has no login for the server. Raises SettingsError."""
-    member = membership.load(settings.state_dir)
+    member = membership.load_membership(settings.state_dir)
     systemd.adopt_environment(units.NODE, settings.state_dir)  # such as the credentials of a bucket
     return [
         run_check("node", _check_running, settings),
@@ -93,19 +93,21 @@ def examine_member(settings: Settings) -> list[Finding]:
     ]
 
 
-def _check_running(settings: Settings) -> str:
+def _check_running(settings: ServerSettings) -> str:
     try:
         membership.require_no_node(settings.state_dir)
     except SettingsError:
         return "`keepstep join` runs. To compare versions, clock, ports and storage, run `keepstep doctor` on the server"
-    raise Problem("this machine has joined a cluster, but its node does not run", "run `keepstep join`, or start keepstep-node.service")
+    raise AdmissionError(
+        "this machine has joined a cluster, but its node does not run", "run `keepstep join`, or start keepstep-node.service"
+    )
 
 
 def _check_head(address: str) -> str:
     try:
         check_reachable(address)
     except Unavailable as error:
-        raise Problem(str(error), "start `keepstep up` on the first machine, and check the firewall") from error
+        raise AdmissionError(str(error), "start `keepstep up` on the first machine, and check the firewall") from error
     return f"the head at {address} accepts connections"
 
 
@@ -113,5 +115,5 @@ def _check_mount(url: str) -> str:
     try:
         require_writable(f"{url.rstrip('/')}/{MARKS}")
     except StorageUnusable as error:
-        raise not_shared(url, str(error)) from None
+        raise build_not_shared_error(url, str(error)) from None
     return f"{url} is writable. Only the server can verify that it is shared"

@@ -24,20 +24,20 @@ from pydantic import BaseModel
 from keepstep.cli.output import show, terminal
 from keepstep.client.errors import ClientError
 from keepstep.launcher.launcher import die_with_parent
-from orchestrator.adapters.ray.cluster.network_node import Machine, Offer, run
+from orchestrator.adapters.ray.cluster.network_node import MachineOptions, OfferedResources, run_ray_node
 from orchestrator.adapters.ray.cluster.session_folder import empty_if_large
 from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.errors import Unavailable
-from workers.system.private_files import private_file
+from workers.system.private_files import private_opener
 
 KNOCK_INTERVAL_S = 1.0
 MAX_PAUSE_S = 30.0  # between starts that fail
 
 
-class NodeOrder(BaseModel):
+class NodeStartOptions(BaseModel):
     """``head``: host:port. ``log``: a file for Ray's own output; None: it goes where ours does."""
 
-    machine: Machine
+    machine: MachineOptions
     head: str
     as_json: bool
     log: Path | None = None
@@ -46,7 +46,7 @@ class NodeOrder(BaseModel):
 class NodeSupervisor:
     """``environment``: the node's. ``joined`` gets the head's address each time that the node has joined."""
 
-    def __init__(self, order: NodeOrder, environment: Mapping[str, str], joined: Callable[[str], None] | None = None) -> None:
+    def __init__(self, order: NodeStartOptions, environment: Mapping[str, str], joined: Callable[[str], None] | None = None) -> None:
         self._order, self._environment, self._joined = order, environment, joined
         self._child: subprocess.Popen[bytes] | None = None
         self._is_stopping = False
@@ -123,14 +123,16 @@ class NodeSupervisor:
             return
         self._last_remark = text
         if self._order.as_json:
-            show.as_json({"detail": text}, sys.stderr)
+            show.print_json({"detail": text}, sys.stderr)
         else:
-            show.remark(text)
+            show.print_remark(text)
         sys.stderr.flush()
 
 
-def run_node(machine: Machine, as_json: bool, cluster: str | None = None, port: int = 0, joined: Callable[[], None] = lambda: None) -> None:
-    """Run a node in this process until a signal arrives. See ``network_node.run``."""
+def run_node(
+    machine: MachineOptions, as_json: bool, cluster: str | None = None, port: int = 0, joined: Callable[[], None] = lambda: None
+) -> None:
+    """Run a node in this process until a signal arrives. See ``network_node.run_ray_node``."""
     stop, runs = threading.Event(), threading.Event()
 
     def end(*_: object) -> None:
@@ -138,16 +140,16 @@ def run_node(machine: Machine, as_json: bool, cluster: str | None = None, port: 
         if not runs.is_set():
             raise SystemExit(show.INTERRUPTED)  # starting a node cannot be interrupted otherwise
 
-    def ready(running: str, offer: Offer) -> None:
+    def ready(running: str, offer: OfferedResources) -> None:
         runs.set()
         joined()
         if as_json:
-            show.as_json({"cluster": running, **asdict(offer)})
+            show.print_json({"cluster": running, **asdict(offer)})
         elif cluster is None:
-            show.line(f"cluster: {running}\nOther machines join with: keepstep worker {running}")
+            show.print_line(f"cluster: {running}\nOther machines join with: keepstep worker {running}")
         else:
             resources = f"{offer.cpus} CPUs, {offer.gpus} GPUs and {offer.memory_gb} GiB"
-            show.line(f"this machine has joined {running} as {offer.name}, and offers {resources}")
+            show.print_line(f"this machine has joined {running} as {offer.name}, and offers {resources}")
         sys.stdout.flush()
 
     def say(text: str) -> None:
@@ -156,7 +158,7 @@ def run_node(machine: Machine, as_json: bool, cluster: str | None = None, port: 
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, end)
-    run(machine, stop, ready, say, cluster, port)
+    run_ray_node(machine, stop, ready, say, cluster, port)
 
 
 def _divert_rays_output(log: Path) -> None:
@@ -164,17 +166,17 @@ def _divert_rays_output(log: Path) -> None:
     sys.stdout, sys.stderr = (os.fdopen(os.dup(number), "w", buffering=1) for number in (1, 2))
     logging.disable(logging.ERROR)  # Ray's handler writes to sys.stderr
     empty_if_large(log)
-    with open(log, "a", opener=private_file) as file:
+    with open(log, "a", opener=private_opener) as file:
         for number in (1, 2):
             os.dup2(file.fileno(), number)
 
 
-def _run_as_child(order: NodeOrder, pipe: int, parent: int) -> None:
+def _run_as_child(order: NodeStartOptions, pipe: int, parent: int) -> None:
     die_with_parent(parent)
     os.set_inheritable(pipe, False)
     if order.log is not None:
         _divert_rays_output(order.log)
-    terminal.guard()
+    terminal.guard_streams()
     with open(pipe, "w", buffering=1) as reports:
         try:
             run_node(order.machine, order.as_json, order.head, joined=lambda: print(file=reports))
@@ -185,4 +187,4 @@ def _run_as_child(order: NodeOrder, pipe: int, parent: int) -> None:
 
 
 if __name__ == "__main__":
-    _run_as_child(NodeOrder.model_validate_json(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))
+    _run_as_child(NodeStartOptions.model_validate_json(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))

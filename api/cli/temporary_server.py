@@ -18,7 +18,7 @@ from pathlib import Path
 
 from api.server_record import STOP_S
 from keepstep.client.client import Client
-from keepstep.client.discovery import stored_token
+from keepstep.client.discovery import read_stored_token
 
 KEEPSTEP = (sys.executable, "-P", "-m", "keepstep.cli.main")
 DOWN_S = 120  # a process that hangs in a GPU's driver survives SIGKILL
@@ -26,11 +26,11 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 SERVER_SETTINGS = ("SERVER", "TOKEN", "HOST", "DATABASE_URL", "RAY_ADDRESS", "STORAGE", "WEBHOOK_URL", "TLS_CERTIFICATE", "TLS_KEY")
 
 
-class NotStarted(Exception):
+class ServerStartError(Exception):
     """`keepstep up` failed; the text has its error output."""
 
 
-class NotStopped(Exception):
+class ServerStopError(Exception):
     """`keepstep down` failed; the text says why."""
 
 
@@ -67,10 +67,10 @@ def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
         try:
             assert up.stdout is not None
             line = up.stdout.readline()
-            token = stored_token(folder)
+            token = read_stored_token(folder)
             if not line or token is None:
                 log.seek(0)
-                raise NotStarted(f"the server did not start: {log.read()[-2000:]}")
+                raise ServerStartError(f"the server did not start: {log.read()[-2000:]}")
             with Client(json.loads(line)["address"], token) as client:
                 yield client
         finally:
@@ -89,10 +89,10 @@ def _stop(up: subprocess.Popen[str], folder: Path) -> None:
         command = [*KEEPSTEP, "down", "--force", "--state-dir", str(folder)]
         down = subprocess.run(command, capture_output=True, text=True, check=False, timeout=DOWN_S)
         if down.returncode != 0:
-            raise NotStopped(down.stderr[-2000:])
+            raise ServerStopError(down.stderr[-2000:])
         shutil.rmtree(folder)
     except subprocess.TimeoutExpired:
-        raise NotStopped(f"its processes did not end within {DOWN_S} s") from None
+        raise ServerStopError(f"its processes did not end within {DOWN_S} s") from None
     finally:
         for number, handler in zip(STOP_SIGNALS, before, strict=True):
             signal.signal(number, handler)

@@ -19,10 +19,10 @@ from starlette.datastructures import FormData
 from starlette.formparsers import MultiPartException, MultiPartParser
 
 from api.http import threads
-from api.http.errors import ApiProblem, invalid
+from api.http.errors import HttpError, validation_error
 from api.http.request_limits import reserve_memory
 from keepstep.client.submission.job_file import load_json
-from keepstep.common.validation.duplicate_keys import TWICE, Pairs, doubled
+from keepstep.common.validation.duplicate_keys import TWICE, KeyValuePairs, find_duplicate_keys
 from keepstep.common.validation.json_limits import has_more_entries
 from keepstep.common.validation.limits import MAX_PACKED
 from keepstep.schemas import FieldProblem
@@ -44,7 +44,7 @@ def json_body(model: type[Model], required: bool = True) -> Callable[[Request], 
     """Return a dependency that reads ``model`` from the body. Unless ``required``, an empty body means all defaults."""
 
     async def read(request: Request) -> Model:
-        body = await bounded(request) or (b"" if required else b"{}")
+        body = await read_body(request) or (b"" if required else b"{}")
         return await parse_json(model, body)
 
     return read
@@ -52,21 +52,21 @@ def json_body(model: type[Model], required: bool = True) -> Callable[[Request], 
 
 async def parse_json(model: type[Model], body: bytes | bytearray) -> Model:
     """Validate a body without blocking other requests. Raises ApiProblem 422."""
-    return parsed(model, body) if len(body) < LARGE else await threads.BODIES.ask(parsed, model, body)
+    return validate_body(model, body) if len(body) < LARGE else await threads.BODIES.ask(validate_body, model, body)
 
 
-def parsed(model: type[Model], body: bytes | bytearray) -> Model:
+def validate_body(model: type[Model], body: bytes | bytearray) -> Model:
     if has_more_entries(body, MAX_ENTRIES):  # before validation, which is slowest for invalid input
         message = f"has too many entries; a body may have {MAX_ENTRIES} in all its lists and mappings together"
-        raise invalid([FieldProblem(field="", message=message)])
+        raise validation_error([FieldProblem(field="", message=message)])
     try:
         made = model.model_validate_json(body, context=SUBMITTED)
         if model is JobSpec and (written := load_json(body)) != json.loads(body):  # pydantic has read 3.10 as 3.1
             made = model.model_validate_json(json.dumps(written), context=SUBMITTED)
     except ValidationError as error:
-        raise invalid(_problems(error, model)) from error
-    if names := list(doubled(json.loads(body, object_pairs_hook=Pairs))):
-        raise invalid([FieldProblem(field=name, message=TWICE) for name in names])
+        raise validation_error(_list_problems(error, model)) from error
+    if names := list(find_duplicate_keys(json.loads(body, object_pairs_hook=KeyValuePairs))):
+        raise validation_error([FieldProblem(field=name, message=TWICE) for name in names])
     return made
 
 
@@ -79,13 +79,13 @@ class NoFields(BaseModel):
 no_fields = Depends(json_body(NoFields, required=False))
 
 
-def documented(model: type[BaseModel], required: bool = True) -> dict[str, Any]:
+def request_body(model: type[BaseModel], required: bool = True) -> dict[str, Any]:
     """Return the description of the request body for ``openapi_extra``."""
     schema = {"$ref": f"#/components/schemas/{model.__name__}"}
     return {"requestBody": {"required": required, "content": {"application/json": {"schema": schema}}}}
 
 
-async def chunks_of(request: Request) -> AsyncIterator[bytes]:
+async def stream_body(request: Request) -> AsyncIterator[bytes]:
     """Yield the body as it arrives. Raises ApiProblem 408 if the client stalls."""
     chunks = aiter(request.stream())
     waited_s, came = 0.0, 0
@@ -96,7 +96,7 @@ async def chunks_of(request: Request) -> AsyncIterator[bytes]:
                 chunk = await anext(chunks, None)
         except TimeoutError as error:
             detail = f"less than {STALLED_BYTES} bytes of the body came within {STALLED_S:g} s; send the request again"
-            raise ApiProblem(408, "upload_stalled", detail) from error
+            raise HttpError(408, "upload_stalled", detail) from error
         if chunk is None:
             return
         waited_s, came = waited_s + time.monotonic() - began, came + len(chunk)
@@ -105,14 +105,14 @@ async def chunks_of(request: Request) -> AsyncIterator[bytes]:
         yield chunk
 
 
-async def bounded(request: Request) -> bytearray:
+async def read_body(request: Request) -> bytearray:
     """Return the whole body. Raises ApiProblem if it is too large or stalls."""
     body = bytearray()
-    async for chunk in chunks_of(request):
+    async for chunk in stream_body(request):
         reserve_memory(request, len(chunk))
         body += chunk
         if len(body) > MAX_JSON:
-            raise ApiProblem(413, "body_too_large", f"a body may have {MAX_JSON} bytes; put long text into a file of the bundle")
+            raise HttpError(413, "body_too_large", f"a body may have {MAX_JSON} bytes; put long text into a file of the bundle")
     return body
 
 
@@ -138,32 +138,32 @@ async def read_form(request: Request, max_files: int) -> FormData:
     """Read a multipart form. Large files go to disk, without a name. Raises ApiProblem if it is too large, malformed or stalls."""
     _, options = parse_options_header(request.headers["content-type"])
     if options.get(b"charset", b"utf-8").lower() not in CHARSETS:
-        raise ApiProblem(400, "refused", "a form must be encoded in UTF-8")
+        raise HttpError(400, "refused", "a form must be encoded in UTF-8")
     parser = _WholeFormParser(request.headers, _form_chunks(request), max_files=max_files, max_fields=MAX_PARTS, max_part_size=MAX_JSON)
     try:
         form = await parser.parse()
     except MultiPartException as error:
         detail = f"a form may have one archive of code, and {MAX_PARTS} fields of {MAX_JSON} bytes each. {error.message}"
-        raise ApiProblem(400, "refused", detail) from error
+        raise HttpError(400, "refused", detail) from error
     if not parser.has_ended:
         parser.close_files()
-        raise ApiProblem(400, "refused", "the form ends before its closing boundary; send the request again")
+        raise HttpError(400, "refused", "the form ends before its closing boundary; send the request again")
     return form
 
 
 async def _form_chunks(request: Request) -> AsyncGenerator[bytes]:
     size = 0
-    async for chunk in chunks_of(request):
+    async for chunk in stream_body(request):
         if size < MAX_PARTS * MAX_JSON:  # the fields cannot have more, and files go to disk
             reserve_memory(request, len(chunk))
         size += len(chunk)
         if size > MAX_PACKED + MAX_JSON:
             detail = f"the code is larger than {MAX_PACKED // 1024**2} MiB; leave data out and read it from shared storage"
-            raise ApiProblem(413, "bundle_too_large", detail)
+            raise HttpError(413, "bundle_too_large", detail)
         yield chunk
 
 
-def _problems(error: ValidationError, model: type[BaseModel]) -> list[FieldProblem]:
+def _list_problems(error: ValidationError, model: type[BaseModel]) -> list[FieldProblem]:
     if error.error_count() == 1 and (only := error.errors()[0])["type"] == "json_invalid":
         return [FieldProblem(field="", message=f"not valid JSON in UTF-8: {only['msg']}")]
-    return [FieldProblem(field=problem.field, message=problem.message) for problem in errors.problems(error, model)]
+    return [FieldProblem(field=problem.field, message=problem.message) for problem in errors.list_field_errors(error, model)]

@@ -37,20 +37,28 @@ TASK = "keepstep.task"  # key in the state of a request with the token: the task
 IS_ADMIN = "keepstep.is_admin"  # key in the same state
 
 
-def config(app: ASGIApp, **options: Any) -> uvicorn.Config:
+def build_uvicorn_config(app: ASGIApp, **options: Any) -> uvicorn.Config:
     """Return the uvicorn settings for ``app``. Warnings are off, because any client could flood the log with them.
 
-    WebSockets are off, because they would escape the limits of ``Connection``."""
-    options.setdefault("http", Connection)
+    WebSockets are off, because they would escape the limits of ``ClientConnection``."""
+    options.setdefault("http", ClientConnection)
     has_proxy = bool(os.environ.get("FORWARDED_ALLOW_IPS"))  # by default, uvicorn believes every local client, also a job
     return uvicorn.Config(
-        app, ws="none", h11_max_incomplete_event_size=HEAD_BYTES, log_config=None, log_level="error", access_log=False,
-        server_header=False, backlog=AT_ONCE, proxy_headers=has_proxy, **options,
-    )  # fmt: skip
+        app,
+        ws="none",
+        h11_max_incomplete_event_size=HEAD_BYTES,
+        log_config=None,
+        log_level="error",
+        access_log=False,
+        server_header=False,
+        backlog=AT_ONCE,
+        proxy_headers=has_proxy,
+        **options,
+    )
 
 
 @contextmanager
-def trusted(scope: Scope, is_admin: bool) -> Iterator[None]:
+def trust_connection(scope: Scope, is_admin: bool) -> Iterator[None]:
     """Answer a request with a valid token. Cancel the work if its client disconnects."""
     scope.setdefault("state", {}).update({TASK: asyncio.current_task(), IS_ADMIN: is_admin})
     with suppress(asyncio.CancelledError):  # uvicorn would log a failure
@@ -64,12 +72,12 @@ def is_small_login(scope: Scope) -> bool:
 
 
 @cache
-def most() -> int:
+def connection_limit() -> int:
     """Return the connection limit: a third of the file descriptors. Uploads need a second one, and the server needs the rest."""
     return min(MOST, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 3)
 
 
-class Connection(H11Protocol):
+class ClientConnection(H11Protocol):
     """One connection of a client."""
 
     below_tls: asyncio.Transport | None = None  # the TCP transport; that of TLS stops working if it is closed twice
@@ -88,7 +96,7 @@ class Connection(H11Protocol):
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * UNREAD_S)
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or a small body waits 40 ms for an ACK
         self._wait(REQUEST_S)
-        if len(self.connections) > most():
+        if len(self.connections) > connection_limit():
             self._make_room()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -138,7 +146,7 @@ class Connection(H11Protocol):
 
     def _make_room(self) -> None:
         """Close the oldest tenth of the idle and anonymous connections. Closing only one each time would be too slow in a flood."""
-        closable = [each for each in self.connections if isinstance(each, Connection) and not each._keeps_its_place()]
+        closable = [each for each in self.connections if isinstance(each, ClientConnection) and not each._keeps_its_place()]
         closable.sort(key=lambda each: each._since)
         for each in closable[: len(closable) // 10 + 1]:
             each.give_way()

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 
 from pydantic import BaseModel, Field
 
-from api.http.errors import invalid
+from api.http.errors import validation_error
 from keepstep.schemas import FieldProblem
 
 Item = TypeVar("Item")
@@ -20,9 +20,9 @@ class Page(BaseModel, Generic[Item]):
     next_cursor: str | None = Field(None, description="Pass this as `cursor` to get the next page. null on the last page.")
 
 
-def page_of(items: Sequence[Item], limit: int, cursor: str | None) -> tuple[Sequence[Item], str | None]:
+def paginate(items: Sequence[Item], limit: int, cursor: str | None) -> tuple[Sequence[Item], str | None]:
     """Return a page of a list in memory, and the next cursor, which is an index. Raises ApiProblem 422 for an invalid cursor."""
     if cursor is not None and not (cursor.isascii() and cursor.isdigit() and len(cursor) < 10):
-        raise invalid([FieldProblem(field="cursor", message="must be `next_cursor` from a page of this list")])
+        raise validation_error([FieldProblem(field="cursor", message="must be `next_cursor` from a page of this list")])
     start = int(cursor or 0)
     return items[start : start + limit], str(start + limit) if start + limit < len(items) else None

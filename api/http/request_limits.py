@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from fastapi import Request
 
 from api.http import connections
-from api.http.errors import ApiProblem
+from api.http.errors import HttpError
 from orchestrator.errors import Unavailable
 from orchestrator.principal import Principal
 
@@ -36,10 +36,8 @@ class ConnectionLimiter:
         user = principal.user
         if self._open[user] >= limit:
             remedy = "close some, or ask an admin to raise the setting user_connections"
-            raise ApiProblem(
-                429, "too_many_connections", f"user {user} has {limit} open requests and streams, which is the limit; {remedy}"
-            )
-        free = int(connections.most() * USERS_SHARE) - self._open.total()
+            raise HttpError(429, "too_many_connections", f"user {user} has {limit} open requests and streams, which is the limit; {remedy}")
+        free = int(connections.connection_limit() * USERS_SHARE) - self._open.total()
         if self._open[user] >= free:  # so the last ones go to the users who have the fewest
             raise Unavailable(f"server: it has too many open requests and streams, and {self._open[user]} of them are yours")
         self._open[user] += 1
@@ -100,6 +98,6 @@ class RefusalCounter:
         self._counts[principal.user, action] += 1
 
 
-def too_many_refusals(principal: Principal) -> ApiProblem:
+def refusal_limit_error(principal: Principal) -> HttpError:
     problem = f"{MAX_REFUSALS} such requests of user {principal.user} were refused within {WINDOW_S:g} s, which is the limit"
-    return ApiProblem(429, "too_many_refusals", f"{problem}; correct their errors, and try again in {WINDOW_S:g} s")
+    return HttpError(429, "too_many_refusals", f"{problem}; correct their errors, and try again in {WINDOW_S:g} s")

@@ -22,7 +22,7 @@ ALIVE_S = 15.0  # after this much silence, send a comment so that proxies and cl
 WAITING = ": waiting\n\n"
 
 
-class Stream(StreamingResponse):
+class GuardedStreamResponse(StreamingResponse):
     """A response whose source may raise Unavailable or OSError at any time."""
 
     body_iterator: AsyncGenerator[bytes]
@@ -38,11 +38,11 @@ class Stream(StreamingResponse):
                 _log.warning("a download or log was cut off: %s", error)
 
 
-def event(kind: str, data: object, ident: object = None) -> str:
+def format_sse_event(kind: str, data: object, ident: object = None) -> str:
     """Format a server-sent event. json.dumps escapes characters that clients may take for line ends, such as U+2028."""
     return f"event: {kind}\n" + ("" if ident is None else f"id: {ident}\n") + f"data: {json.dumps(data)}\n\n"
 
 
-def events(source: AsyncGenerator[bytes]) -> Stream:
+def sse_response(source: AsyncGenerator[bytes]) -> GuardedStreamResponse:
     """Return a response of server-sent events."""
-    return Stream(source, media_type=EVENTS, headers={"Cache-Control": "no-store"})
+    return GuardedStreamResponse(source, media_type=EVENTS, headers={"Cache-Control": "no-store"})

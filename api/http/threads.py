@@ -33,7 +33,7 @@ _FOR_ADMIN = ContextVar("for_admin", default=False)
 
 
 @contextmanager
-def working_for(principal: Principal) -> Iterator[None]:
+def use_threads_of(principal: Principal) -> Iterator[None]:
     """Let the block use the threads that each pool reserves for admins, if ``principal`` is one."""
     before = _FOR_ADMIN.set(principal.is_admin)
     try:
@@ -42,7 +42,7 @@ def working_for(principal: Principal) -> Iterator[None]:
         _FOR_ADMIN.reset(before)
 
 
-class Threads:
+class RequestPool:
     """A thread pool for one kind of work. It ends after its last reference and call are gone.
 
     ``what``: the component to name in errors, such as storage.
@@ -95,7 +95,7 @@ class Threads:
         return call()
 
 
-class Route(APIRoute):
+class PooledRoute(APIRoute):
     """A route whose endpoint has its own threads, unless it is async. So requests only wait for others of the same kind."""
 
     def __init__(self, path: str, endpoint: Callable[..., Any], **options: Any) -> None:
@@ -103,7 +103,7 @@ class Route(APIRoute):
 
 
 def _in_threads(endpoint: Callable[..., T]) -> Callable[..., Awaitable[T | Response]]:
-    usual, long = Threads(endpoint.__name__), Threads(f"{endpoint.__name__}-long", 1)
+    usual, long = RequestPool(endpoint.__name__), RequestPool(f"{endpoint.__name__}-long", 1)
 
     def call(**arguments: Any) -> T | Response:
         answer = endpoint(**arguments)  # serialize pages here, because FastAPI would do it in the event loop
@@ -122,21 +122,21 @@ def _close(items: Generator[object]) -> None:
         items.close()
 
 
-BODIES = Threads("bodies", 1, "server")  # parsing is pure computation, so a second thread would not help
-BUNDLES = Threads("bundles")
-STREAMS = Threads("streams")  # for following logs and events
-UPLOADS = Threads("uploads", 2)  # few, because checking a bundle keeps a core busy for seconds
-DOWNLOADS = Threads("downloads")
-_LOGS = WeakValueDictionary[str | None, Threads]()
-_METRICS = WeakValueDictionary[str | None, Threads]()
+BODIES = RequestPool("bodies", 1, "server")  # parsing is pure computation, so a second thread would not help
+BUNDLES = RequestPool("bundles")
+STREAMS = RequestPool("streams")  # for following logs and events
+UPLOADS = RequestPool("uploads", 2)  # few, because checking a bundle keeps a core busy for seconds
+DOWNLOADS = RequestPool("downloads")
+_LOGS = WeakValueDictionary[str | None, RequestPool]()
+_METRICS = WeakValueDictionary[str | None, RequestPool]()
 LOG_THREADS = 2  # formatting keeps a core busy: with 4 threads, other requests took twice as long, and logs arrived later too
 
 
-def metrics(storage: str | None) -> Threads:
+def get_metrics_pool(storage: str | None) -> RequestPool:
     """Return the pool for the metric history of jobs with this ``checkpoint.storage``."""
-    return _METRICS.setdefault(storage, Threads("metric-history", 2))
+    return _METRICS.setdefault(storage, RequestPool("metric-history", 2))
 
 
-def logs(storage: str | None) -> Threads:
+def get_logs_pool(storage: str | None) -> RequestPool:
     """Return the pool for logs of jobs with this ``checkpoint.storage``."""
-    return _LOGS.setdefault(storage, Threads("logs", LOG_THREADS))
+    return _LOGS.setdefault(storage, RequestPool("logs", LOG_THREADS))

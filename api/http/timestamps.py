@@ -7,15 +7,15 @@ from datetime import UTC, datetime
 from keepstep.protocol.sanitizing import LATEST_TIME
 
 
-def utc(at: float) -> str:
+def format_utc(at: float) -> str:
     """Format Unix seconds as ISO 8601 in UTC, with milliseconds and Z."""
     at = min(at, LATEST_TIME)  # release 0.2 stored any time that a job reported
     return datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def log_time(nanoseconds: int) -> str | None:
-    return utc(nanoseconds / 1e9) if nanoseconds else None
+def format_log_time(nanoseconds: int) -> str | None:
+    return format_utc(nanoseconds / 1e9) if nanoseconds else None
 
 
-def utc_or_none(at: float | None) -> str | None:
-    return None if at is None else utc(at)
+def format_optional_utc(at: float | None) -> str | None:
+    return None if at is None else format_utc(at)

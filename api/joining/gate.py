@@ -20,29 +20,29 @@ from cryptography import x509
 from starlette.requests import Request
 
 from api.http import threads
-from api.http.timestamps import utc
+from api.http.timestamps import format_utc
 from api.joining import messages
 from api.joining.tokens import LIFETIME_S, JoinToken, compute_pin, parse_token
 from keepstep.schemas import Invitation
-from orchestrator.adapters.ray.cluster.cluster_record import Cluster
+from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord
 from orchestrator.adapters.ray.existing_cluster import split_address
-from orchestrator.bootstrap import Control
-from orchestrator.core.access.permissions import FIRST_ADMIN, AuditEntry
+from orchestrator.bootstrap import ControlPlane
+from orchestrator.core.access.permissions import FIRST_ADMIN, AuditRecord
 from orchestrator.core.model.entities import Node, NodeState
-from orchestrator.errors import Refused, Unavailable
+from orchestrator.errors import RefusedError, Unavailable
 from orchestrator.principal import Principal, first_admin
-from orchestrator.settings import Settings, access_token
+from orchestrator.settings import ServerSettings, access_token
 from workers.health import admission, storage_proof
-from workers.health.admission import Problem, run_check
+from workers.health.admission import AdmissionError, run_check
 
 ON_LOOPBACK = "this cluster is closed to other machines; stop the server, and run `keepstep up --host ADDRESS` with its machine's address"
 EXTERNAL = "this server uses an existing Ray cluster; add machines with the tool that has started it, or with `keepstep worker`"
 WITHOUT_TLS = "the cluster's secret needs TLS; run `keepstep up --host ADDRESS`, and connect to it without a proxy"
 PROBE_PORTS_S = 60.0  # they stay open this long after the latest request
-THREADS = threads.Threads("join", 16, "server")
+THREADS = threads.RequestPool("join", 16, "server")
 
 
-class InvalidToken(Exception):
+class JoinTokenError(Exception):
     """The text says why, without the token."""
 
 
@@ -53,14 +53,19 @@ def read_pin(certificate: Path) -> str:
 def make_invitation(url: str, token: JoinToken, as_service: bool) -> Invitation:
     """``as_service``: the server is one, so its nodes should be too."""
     command = shlex.join(["keepstep", "join", url, "--token", token.text, *["--service"] * as_service])
-    return {"command": command, "url": url, "token": token.text, "expires_at": utc(token.expires_at)}
+    return {"command": command, "url": url, "token": token.text, "expires_at": format_utc(token.expires_at)}
 
 
 class JoinGate:
     """``url``: the server's own. ``find_cluster``: returns the embedded cluster, if it runs."""
 
     def __init__(
-        self, settings: Settings, control: Control, url: str, find_cluster: Callable[[], Cluster | None], as_service: bool = False
+        self,
+        settings: ServerSettings,
+        control: ControlPlane,
+        url: str,
+        find_cluster: Callable[[], ClusterRecord | None],
+        as_service: bool = False,
     ) -> None:
         self._settings, self._control, self._url, self._find_cluster = settings, control, url, find_cluster
         self._as_service = as_service
@@ -73,9 +78,9 @@ class JoinGate:
     def require_open(self, scheme: str = "https") -> None:
         """Raise Refused unless machines can join."""
         if self._settings.cluster_host is None:
-            raise Refused("cannot_join", EXTERNAL if self._settings.ray_address else ON_LOOPBACK)
+            raise RefusedError("cannot_join", EXTERNAL if self._settings.ray_address else ON_LOOPBACK)
         if not self._pin or scheme != "https":
-            raise Refused("cannot_join", WITHOUT_TLS)
+            raise RefusedError("cannot_join", WITHOUT_TLS)
 
     def invite(self, lifetime_s: float = LIFETIME_S, issuer: str = "") -> Invitation:
         """``issuer``: see JoinToken. Raises Refused."""
@@ -87,18 +92,18 @@ class JoinGate:
         """Return the admin who has created a join token. Raises InvalidToken, Unavailable."""
         token = parse_token(text)
         if token is None or not token.is_signed_by(self._server_token) or token.pin != self._pin:
-            raise InvalidToken("the join token is wrong")
+            raise JoinTokenError("the join token is wrong")
         if token.expires_at <= self._control.clock.now():
-            raise InvalidToken(f"the join token expired at {utc(token.expires_at)}")
+            raise JoinTokenError(f"the join token expired at {format_utc(token.expires_at)}")
         issuer = await THREADS.ask(self._control.users.by_token_id, token.issuer) if token.issuer else first_admin(FIRST_ADMIN)
         if issuer is None or not issuer.is_admin:
-            raise InvalidToken("the join token has ended with the rights of the admin who created it")
+            raise JoinTokenError("the join token has ended with the rights of the admin who created it")
         return issuer
 
     async def describe(self) -> messages.ServerFacts:
         """Raises Unavailable."""
         head = (await THREADS.ask(self._running_cluster)).address
-        versions = await THREADS.ask(admission.own_versions)
+        versions = await THREADS.ask(admission.local_versions)
         ports = self._probe_ports.open(split_address(head)[0])
         return messages.ServerFacts(versions=versions, head=head, ports=ports, storage=self._settings.storage, time=time.time())
 
@@ -114,42 +119,47 @@ class JoinGate:
             findings.append(run_check("storage", storage_proof.check_pledge, self._settings.storage, asked.pledge))
         problems = [finding for finding in findings if not finding.ok]
         failed = sorted({*asked.failed_checks, *(finding.name for finding in problems)})
-        entry = AuditEntry(
-            self._control.clock.now(), issuer.user, "NodeJoin", asked.name,
+        entry = AuditRecord(
+            self._control.clock.now(),
+            issuer.user,
+            "NodeJoin",
+            asked.name,
             detail=f"failed checks: {', '.join(failed)}" if failed else "passed all checks",
-            address=caller, token=issuer.token_id or "", status=409 if failed else 200,
-        )  # fmt: skip
+            address=caller,
+            token=issuer.token_id or "",
+            status=409 if failed else 200,
+        )
         self._control.store.audit.add(entry)
         sentences = [f"{finding.name}: {finding.sentence}" for finding in problems]
         return messages.JoinVerdict(problems=sentences, ray_token=None if failed else cluster.token)
 
-    def _running_cluster(self) -> Cluster:
+    def _running_cluster(self) -> ClusterRecord:
         cluster = self._find_cluster()
         if cluster is None:
             raise Unavailable("the cluster is restarting")
         return cluster
 
 
-def gate_of(request: Request) -> JoinGate:
+def get_join_gate(request: Request) -> JoinGate:
     """Return the gate of the server that answers ``request``. Raises Refused if it has none."""
     if request.app.state.join_gate is None:
-        raise Refused("cannot_join", ON_LOOPBACK)
+        raise RefusedError("cannot_join", ON_LOOPBACK)
     return cast(JoinGate, request.app.state.join_gate)
 
 
 def _check_way_back(asked: messages.JoinRequest, caller: str) -> str:
     if asked.address != caller:
         remedy = "connect both to one network or VPN without NAT, and name this machine's address there with --address"
-        raise Problem(f"this machine has the address {asked.address}, but the server sees it as {caller}", remedy)
+        raise AdmissionError(f"this machine has the address {asked.address}, but the server sees it as {caller}", remedy)
     return admission.check_ports(caller, asked.ports, "the server")
 
 
 def _check_is_new(asked: messages.JoinRequest, nodes: Sequence[Node]) -> str:
     living = [node for node in nodes if node.state is NodeState.READY]
     if twin := next((node for node in living if node.address == asked.address), None):
-        raise Problem(f"this machine is in the cluster already, as node {twin.name}", "stop its `keepstep join` first")
+        raise AdmissionError(f"this machine is in the cluster already, as node {twin.name}", "stop its `keepstep join` first")
     if namesake := next((node for node in living if node.name == asked.name), None):
-        raise Problem(f"the machine at {namesake.address} already has the name {asked.name}", "choose another with --name")
+        raise AdmissionError(f"the machine at {namesake.address} already has the name {asked.name}", "choose another with --name")
     return "the name is free"
 
 
@@ -163,7 +173,7 @@ class _ProbePorts:
 
     def open(self, host: str) -> list[int]:
         if self._closing is None:
-            self._ports = self._listeners.enter_context(admission.listening(host))
+            self._ports = self._listeners.enter_context(admission.listen_on_test_ports(host))
         else:
             self._closing.cancel()
         self._closing = asyncio.get_running_loop().call_later(PROBE_PORTS_S, self._close)

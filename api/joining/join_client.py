@@ -8,24 +8,24 @@ from contextlib import nullcontext
 from dataclasses import replace
 
 from api.joining import messages
-from api.joining.membership import Membership
+from api.joining.membership import StoredMembership
 from api.joining.pinned_server import PinnedServer
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.cluster.capacity import machine_name
-from orchestrator.adapters.ray.cluster.network_node import Machine
+from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 from orchestrator.adapters.ray.existing_cluster import split_address
 from workers.health import admission, storage_proof
-from workers.health.admission import Finding, Problem, run_check
-from workers.system.ray_tls import own_hosts
+from workers.health.admission import AdmissionError, Finding, run_check
+from workers.system.ray_tls import list_local_hosts
 
 
-def apply(url: str, token: str, machine: Machine) -> Membership:
+def request_membership(url: str, token: str, machine: MachineOptions) -> StoredMembership:
     """Return this machine's membership. Raises SettingsError with a line for each failed check, and as ``PinnedServer``."""
     server = PinnedServer(url, token)
     sent_at = time.time()
     facts = server.ask(messages.FACTS, None, messages.ServerFacts)
     clock = run_check("clock", admission.check_clock, sent_at, facts.time, time.time())
-    if split_address(facts.head)[0] in own_hosts():
+    if split_address(facts.head)[0] in list_local_hosts():
         raise SettingsError("this machine runs the server, so it is in the cluster already; run this line on the other machines")
 
     failed = [finding for finding in (*_check_machine(server, facts, machine), clock) if not finding.ok]
@@ -33,20 +33,20 @@ def apply(url: str, token: str, machine: Machine) -> Membership:
     try:
         address = _find_own_address(facts.head, machine.address)
         pledging = nullcontext("") if failed else storage_proof.leave_pledge(facts.storage)
-        with admission.listening(address) as ports, pledging as pledge:
+        with admission.listen_on_test_ports(address) as ports, pledging as pledge:
             checks = [finding.name for finding in failed]
             request = messages.JoinRequest(name=name, address=address, ports=ports, failed_checks=checks, pledge=pledge)
             verdict = server.ask(messages.JOIN, request, messages.JoinVerdict, source=address)
-    except Problem as problem:
+    except AdmissionError as problem:
         verdict = messages.JoinVerdict(problems=[f"address: {problem}; {problem.remedy}"], ray_token=None)
     except storage_proof.StorageUnusable as error:
         raise SettingsError(f"storage: {facts.storage} has stopped working here ({error}); fix that, and try again") from None
     if verdict.ray_token is None:
         raise SettingsError(*(f"{finding.name}: {finding.sentence}" for finding in failed), *verdict.problems)
-    return Membership(head=facts.head, ray_token=verdict.ray_token, storage=facts.storage, machine=replace(machine, name=name))
+    return StoredMembership(head=facts.head, ray_token=verdict.ray_token, storage=facts.storage, machine=replace(machine, name=name))
 
 
-def _check_machine(server: PinnedServer, facts: messages.ServerFacts, machine: Machine) -> list[Finding]:
+def _check_machine(server: PinnedServer, facts: messages.ServerFacts, machine: MachineOptions) -> list[Finding]:
     def ask_server(nonce: str) -> str | None:
         return server.ask(messages.STORAGE, messages.StorageChallenge(nonce=nonce), messages.StorageResponse).problem
 
@@ -70,4 +70,4 @@ def _find_own_address(head: str, chosen: str | None) -> str:
             return str(probe.getsockname()[0])
     except OSError as error:
         problem = f"this machine cannot reach {host} from {chosen or 'any address'} ({error.strerror})"
-        raise Problem(problem, "name its address in the server's network with --address") from None
+        raise AdmissionError(problem, "name its address in the server's network with --address") from None

@@ -13,20 +13,20 @@ from api.joining.tokens import GET_A_NEW_LINE
 from keepstep.client.discovery import MEMBERSHIP_FILE
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.cluster.capacity import read_machine_id
-from orchestrator.adapters.ray.cluster.network_node import Machine
+from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import lock_file, replace_private
 
 FILE, LOCK = MEMBERSHIP_FILE, "node.lock"
 
 
-class Membership(BaseModel):
+class StoredMembership(BaseModel):
     """``head``: Ray's host:port. ``storage``: the cluster's folder or URL. ``machine``: the options of `keepstep join`."""
 
     head: str
     ray_token: str = Field(repr=False)
     storage: str
-    machine: Machine
+    machine: MachineOptions
     # Either may change at a boot: a cloud renames its hosts, and a machine without a disk gets a new id.
     host_name: str = Field(default_factory=socket.gethostname)
     machine_id: str = Field(default_factory=read_machine_id)
@@ -36,16 +36,16 @@ class Membership(BaseModel):
         return {"RAY_USE_TLS": "1", "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": self.ray_token}
 
 
-def save(state_dir: Path, membership: Membership) -> None:
+def save_membership(state_dir: Path, membership: StoredMembership) -> None:
     """Replace the membership atomically. Raises SettingsError."""
-    with only_one_node(state_dir):
+    with hold_node_lock(state_dir):
         replace_private(state_dir / FILE, membership.model_dump_json().encode())
 
 
-def load(state_dir: Path) -> Membership:
+def load_membership(state_dir: Path) -> StoredMembership:
     """Raises SettingsError."""
     try:
-        member = Membership.model_validate_json((state_dir / FILE).read_bytes())
+        member = StoredMembership.model_validate_json((state_dir / FILE).read_bytes())
     except FileNotFoundError:
         raise SettingsError(f"this machine has not joined a cluster with the state folder {state_dir}; {GET_A_NEW_LINE}") from None
     except ValidationError:  # its text would show the token
@@ -59,7 +59,7 @@ def load(state_dir: Path) -> Membership:
 
 
 @contextmanager
-def only_one_node(state_dir: Path) -> Iterator[None]:
+def hold_node_lock(state_dir: Path) -> Iterator[None]:
     """Create the state folder, and hold its lock for a node. Raises SettingsError."""
     prepare_state_dir(state_dir)
     with lock_file(state_dir / LOCK) as locked:
@@ -72,5 +72,5 @@ def only_one_node(state_dir: Path) -> Iterator[None]:
 def require_no_node(state_dir: Path) -> None:
     """Raise SettingsError if a node runs with this state folder. Creates nothing."""
     if (state_dir / LOCK).exists():
-        with only_one_node(state_dir):
+        with hold_node_lock(state_dir):
             pass

@@ -13,7 +13,7 @@ from orchestrator.core.spec.value_types import Visible
 from workers.health.storage_proof import NONCE_PATTERN
 
 FACTS, STORAGE, JOIN = PATHS = ("/api/v1/join/facts", "/api/v1/join/storage", "/api/v1/join")
-Text = Annotated[str, Field(max_length=255), Visible]
+ShortText = Annotated[str, Field(max_length=255), Visible]
 
 
 class ServerFacts(BaseModel):
@@ -39,11 +39,11 @@ class JoinRequest(BaseModel):
 
     ``pledge``: from ``storage_proof.leave_pledge``; empty if a check has failed."""
 
-    name: Text
-    address: Text
+    name: ShortText
+    address: ShortText
     ports: list[Annotated[int, Field(ge=1024, le=65535)]] = Field(min_length=1, max_length=2)
-    failed_checks: list[Text] = Field(max_length=20)
-    pledge: Text = ""
+    failed_checks: list[ShortText] = Field(max_length=20)
+    pledge: ShortText = ""
 
 
 class JoinVerdict(BaseModel):

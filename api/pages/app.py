@@ -20,16 +20,16 @@ ROUTERS: tuple[APIRouter, ...] = (
     usage.router,
     feed.router,
     curves.router,
-)  # fmt: skip
+)
 
 
-def install(app: FastAPI) -> None:
+def install_pages(app: FastAPI) -> None:
     """Add all pages. No route of ROUTERS can skip the CSRF check."""
     rendering.compile_templates()
-    error_pages.install(app)
+    error_pages.install_error_pages(app)
     app.add_middleware(polling.PollCache, clock=app.state.control.clock)
-    app.add_middleware(time_zone.ReaderZone)  # runs before the cache
+    app.add_middleware(time_zone.TimeZoneMiddleware)  # runs before the cache
     for router in (assets.router, login.public):
         app.include_router(router, include_in_schema=False)
     for router in ROUTERS:
-        app.include_router(router, include_in_schema=False, dependencies=[Depends(forms.checked)])
+        app.include_router(router, include_in_schema=False, dependencies=[Depends(forms.read_checked_form)])

@@ -7,19 +7,19 @@ from pathlib import PurePath
 
 from fastapi import APIRouter, Request, Response
 
-from api.http.errors import ApiProblem
-from api.pages.compression import Compressed
+from api.http.errors import HttpError
+from api.pages.compression import CompressedContent
 
 TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 FILES = {
-    file.name: Compressed(file.read_bytes(), TYPES[suffix])
+    file.name: CompressedContent(file.read_bytes(), TYPES[suffix])
     for file in (files("api.pages") / "static").iterdir()
     if (suffix := PurePath(file.name).suffix) in TYPES
 }
 router = APIRouter()
 
 
-def url(name: str) -> str:
+def asset_url(name: str) -> str:
     """Return the URL of a file in the folder ``static``."""
     return f"/static/{name}?version={FILES[name].version}"
 
@@ -27,7 +27,7 @@ def url(name: str) -> str:
 @router.get("/static/{name}")
 async def asset(request: Request, name: str, version: str = "") -> Response:
     if name not in FILES:
-        raise ApiProblem(404, "no_such_route", "there is no such file")
+        raise HttpError(404, "no_such_route", "there is no such file")
     current = version == FILES[name].version  # during an upgrade, the page may come from a replica with other files
     caching = "public, max-age=31536000, immutable" if current else "no-store"
     return FILES[name].response(request, {"Cache-Control": caching})

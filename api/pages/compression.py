@@ -8,7 +8,7 @@ import hashlib
 from fastapi import Request, Response
 
 
-class Compressed:
+class CompressedContent:
     """Content that is compressed and hashed once."""
 
     def __init__(self, content: bytes, media_type: str) -> None:

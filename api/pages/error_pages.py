@@ -9,7 +9,7 @@ from functools import partial
 from fastapi import FastAPI, Request, Response
 
 from api.http import errors, security_headers
-from api.pages.rendering import page
+from api.pages.rendering import render_page
 from api.security import auth
 from keepstep.schemas import Problem
 
@@ -20,20 +20,20 @@ DETAILS = {
 RELOAD_S = 5
 
 
-def install(app: FastAPI) -> None:
+def install_error_pages(app: FastAPI) -> None:
     """Wrap every error handler of the REST API."""
     for kind, handler in errors.HANDLERS.items():
-        app.add_exception_handler(kind, partial(_answer, handler))
+        app.add_exception_handler(kind, partial(_render_error, handler))
 
 
-async def _answer(handler: Callable[[Request, Exception], Awaitable[Response]], request: Request, error: Exception) -> Response:
+async def _render_error(handler: Callable[[Request, Exception], Awaitable[Response]], request: Request, error: Exception) -> Response:
     answer = await handler(request, error)
     if not auth.wants_page(request):
         return answer
     problem: Problem = json.loads(bytes(answer.body))
     reload_s = RELOAD_S if problem["status"] == 503 and request.method == "GET" else None
     detail = DETAILS.get(problem["code"], problem["detail"])
-    shown = page(request, "error.html", problem["status"], problem=problem, detail=detail, reload_s=reload_s)
+    shown = render_page(request, "error.html", problem["status"], problem=problem, detail=detail, reload_s=reload_s)
     shown.headers.update({name: value for name, value in answer.headers.items() if not name.startswith("content-")})
     shown.headers.update(security_headers.HEADERS)  # the answer to an unexpected error bypasses all middleware
     return shown

@@ -50,22 +50,22 @@ def duration(seconds: float | None) -> str:
     return format_duration(seconds)
 
 
-def local(at: float) -> datetime:
+def to_local_time(at: float) -> datetime:
     """Return a Unix time in the reader's zone."""
     return datetime.fromtimestamp(min(at, LAST_TIME), ZONE.get())
 
 
 def zone(at: float) -> str:
     """Return the name of the reader's zone at a Unix time: UTC, CET."""
-    return f"{local(at):%Z}"
+    return f"{to_local_time(at):%Z}"
 
 
 def when(at: float | None, now: float, seconds: bool = False) -> str:
     """Return a Unix time as 02:14 today, Tue 15:35 in the coming days, else Dec 20 17:48. Distant times have a year and no clock."""
     if at is None:
         return ""
-    time = local(at)
-    days = (time.date() - local(now).date()).days
+    time = to_local_time(at)
+    days = (time.date() - to_local_time(now).date()).days
     clock = f"{time:%H:%M:%S}" if seconds else f"{time:%H:%M}"
     if days == 0:
         return clock

@@ -16,11 +16,11 @@ from fastapi import Request
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from api.pages.compression import Compressed
+from api.pages.compression import CompressedContent
 from api.pages.rendering import is_poll
 from api.pages.time_zone import ZONE
 from api.security import auth
-from orchestrator.ports import Clock
+from orchestrator.ports import WallClock
 from orchestrator.principal import Principal
 
 RENDERED = "KeepStep-Rendered"  # response header: Unix time of the data
@@ -28,7 +28,7 @@ MIN_AGE_S, MAX_AGE_S = 1.9, 30.0  # the script polls every 2 s, so a single tab 
 CPU_SHARE = 0.02  # of one core, for rendering all watched pages
 WATCHED_S = 5.0  # a page without a poll for this long is no longer open
 MAX_PAGES = 500
-Key = tuple[Principal, tzinfo, str, bytes]  # who asks, in which time zone, path and query
+PollCacheKey = tuple[Principal, tzinfo, str, bytes]  # who asks, in which time zone, path and query
 
 
 def max_age_s(costs_s: Iterable[float]) -> float:
@@ -40,7 +40,7 @@ def max_age_s(costs_s: Iterable[float]) -> float:
 class WatchedPage:
     """The newest answer for one principal and URL. ``cost_s``: the CPU time that it took."""
 
-    content: Compressed | None = None
+    content: CompressedContent | None = None
     rendered_at: float = 0.0
     polled_at: float = 0.0
     cost_s: float = 0.0
@@ -50,16 +50,16 @@ class WatchedPage:
 class PollCache:
     """ASGI middleware that renders a page once for all tabs in which a principal polls it."""
 
-    def __init__(self, app: ASGIApp, clock: Clock) -> None:
+    def __init__(self, app: ASGIApp, clock: WallClock) -> None:
         self._app, self._clock = app, clock
-        self._pages: dict[Key, WatchedPage] = {}  # least recently polled first
+        self._pages: dict[PollCacheKey, WatchedPage] = {}  # least recently polled first
         self._rendering = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope.get("method") != "GET" or scope["path"] in auth.OPEN or not auth.PAGES.match(scope["path"]):
             await self._app(scope, receive, send)
             return
-        request, key = Request(scope), (auth.principal_of(scope), ZONE.get(), scope["path"], scope["query_string"])
+        request, key = Request(scope), (auth.get_principal(scope), ZONE.get(), scope["path"], scope["query_string"])
         if not is_poll(request):
             self._pages.pop(key, None)  # this tab's first poll must not get older data
             await self._app(scope, receive, send)
@@ -71,7 +71,7 @@ class PollCache:
         if page.content is not None:
             await page.content.response(request, {RENDERED: str(page.rendered_at)})(scope, receive, send)
 
-    def _watch(self, key: Key) -> WatchedPage:
+    def _watch(self, key: PollCacheKey) -> WatchedPage:
         """Return the entry for ``key``, and forget pages that are no longer open."""
         page = self._pages[key] = self._pages.pop(key, WatchedPage())
         page.polled_at = self._clock.now()
@@ -91,7 +91,7 @@ class PollCache:
         finally:
             self._rendering -= 1
 
-    async def _render(self, scope: Scope, receive: Receive, send: Send) -> Compressed | None:
+    async def _render(self, scope: Scope, receive: Receive, send: Send) -> CompressedContent | None:
         """Return the page. Send any other answer, such as an error or a download, straight to the client and return None."""
         html, is_page = bytearray(), False
 
@@ -105,4 +105,4 @@ class PollCache:
                 await send(message)
 
         await self._app(scope, receive, collect)
-        return Compressed(bytes(html), "text/html") if is_page else None
+        return CompressedContent(bytes(html), "text/html") if is_page else None

@@ -15,15 +15,22 @@ from orchestrator.core.access.permissions import Permission
 
 POLL = "KeepStep-Poll"  # request header of the script's polls
 FILTERS = (
-    formats.count, formats.plural, formats.number, formats.percent, formats.money, formats.duration, formats.when, formats.ago,
+    formats.count,
+    formats.plural,
+    formats.number,
+    formats.percent,
+    formats.money,
+    formats.duration,
+    formats.when,
+    formats.ago,
     formats.zone,
-)  # fmt: skip
+)
 TEMPLATES = Environment(
     loader=PackageLoader("api.pages"), autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True, auto_reload=False
 )
 TEMPLATES.filters.update({each.__name__: each for each in FILTERS})
 TEMPLATES.filters["amount"] = format_amount
-TEMPLATES.globals["static"] = assets.url
+TEMPLATES.globals["static"] = assets.asset_url
 
 
 def compile_templates() -> None:
@@ -37,10 +44,10 @@ def is_poll(request: Request) -> bool:
     return POLL in request.headers
 
 
-def page(request: Request, template: str, /, status: int = 200, **values: Any) -> HTMLResponse:
+def render_page(request: Request, template: str, /, status: int = 200, **values: Any) -> HTMLResponse:
     """Render ``template``. Besides ``values`` it sees ``request``, ``now``, ``polled``, ``csrf``, ``user`` and ``may``."""
     polled = is_poll(request)
-    csrf = "" if polled else sessions.csrf_of(request.scope)  # all sessions of a principal share the answer to a poll
+    csrf = "" if polled else sessions.get_csrf_value(request.scope)  # all sessions of a principal share the answer to a poll
     common = {"request": request, "now": request.app.state.control.clock.now(), "polled": polled, "csrf": csrf}
     principal = request.scope.get(auth.PRINCIPAL)
     common["user"] = principal.user if principal and principal.token else ""

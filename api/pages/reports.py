@@ -12,33 +12,37 @@ from fastapi import APIRouter, Response
 from markupsafe import Markup
 
 from api.http import threads
-from api.http.errors import documented
-from api.pages.charts.lines import FEW, Axis, Chart, Point, Series
+from api.http.errors import error_responses
+from api.pages.charts.lines import FEW, ChartAxis, ChartPoint, ChartSeries, LineChart
 from api.pages.rendering import TEMPLATES
-from api.rest.dependencies import Ref, ServerContext
-from api.rest.routes.reports import Members
+from api.rest.dependencies import JobRefParam, ServerContext
+from api.rest.routes.reports import MemberLimitParam
 from keepstep import schemas
 
 QUESTIONS = {
-    "sweep": "Which values work best?", "resume": "Does it resume exactly?", "precision": "Is mixed precision safe?",
-    "scaling": "How many nodes pay off?", "compare": "Which of these jobs should we run?", "preflight": "Is it ready for a long run?",
-}  # fmt: skip
-Row = tuple[str, Sequence[str]]  # the id of its job or "", and its cells
+    "sweep": "Which values work best?",
+    "resume": "Does it resume exactly?",
+    "precision": "Is mixed precision safe?",
+    "scaling": "How many nodes pay off?",
+    "compare": "Which of these jobs should we run?",
+    "preflight": "Is it ready for a long run?",
+}
+MemberRow = tuple[str, Sequence[str]]  # the id of its job or "", and its cells
 
 
-def values(report: schemas.Report) -> dict[str, Any]:
+def build_report_context(report: schemas.Report) -> dict[str, Any]:
     """Return what ``report/parts.html`` needs."""
-    return {"report": report, "question": QUESTIONS[report["kind"]], "charts": [*map(_chart, report["charts"])]}
+    return {"report": report, "question": QUESTIONS[report["kind"]], "charts": [*map(_build_chart, report["charts"])]}
 
 
-def standalone(report: schemas.Report, at: float) -> str:
+def render_standalone_report(report: schemas.Report, at: float) -> str:
     """``at``: when the report was made, in Unix seconds."""
     style = "".join((files("api.pages") / "static" / name).read_text() for name in ("report.css", "lines.css"))
     date = f"{datetime.fromtimestamp(at, UTC):%B %-d, %Y at %H:%M} UTC"
-    return TEMPLATES.get_template("report/file.html").render(values(report), style=Markup(style), date=date)
+    return TEMPLATES.get_template("report/file.html").render(build_report_context(report), style=Markup(style), date=date)
 
 
-def sorted_members(report: schemas.Report, column: int | None, descending: bool) -> list[Row]:
+def sort_members(report: schemas.Report, column: int | None, descending: bool) -> list[MemberRow]:
     """Return the rows of a sweep's table. Numbers sort by value, and empty cells come last."""
     members, table = report["data"]["members"], report["tables"][0]
     rows = [*zip(members, table["rows"], strict=True)]
@@ -56,20 +60,20 @@ def sorted_members(report: schemas.Report, column: int | None, descending: bool)
     return [(member["job_id"], cells) for member, cells in rows]
 
 
-def _chart(chart: schemas.Chart) -> Chart:
-    series = [Series(line["name"], [Point(*point) for point in line["points"]], guide=line["guide"]) for line in chart["lines"]]
+def _build_chart(chart: schemas.Chart) -> LineChart:
+    series = [ChartSeries(line["name"], [ChartPoint(*point) for point in line["points"]], guide=line["guide"]) for line in chart["lines"]]
     xs = sorted({point.x for each in series for point in each.points})
     has_sizes = chart["x"] == "nodes" and len(xs) <= FEW
-    y = Axis(chart["y"], from_zero=True) if has_sizes or chart["y"] == "milliseconds" else Axis(chart["y"], log=None)
-    return Chart(chart["title"], Axis(chart["x"], ticks=xs if has_sizes else ()), y, series)
+    y = ChartAxis(chart["y"], from_zero=True) if has_sizes or chart["y"] == "milliseconds" else ChartAxis(chart["y"], log=None)
+    return LineChart(chart["title"], ChartAxis(chart["x"], ticks=xs if has_sizes else ()), y, series)
 
 
 # Part of the REST API. It is here because it needs the templates.
 router = APIRouter(
     prefix="/jobs/{ref}/report",
     tags=["jobs"],
-    responses=documented(404, 409, 422),
-    route_class=threads.Route,
+    responses=error_responses(404, 409, 422),
+    route_class=threads.PooledRoute,
 )
 
 
@@ -79,8 +83,8 @@ router = APIRouter(
     response_class=Response,
     responses={200: {"description": "A page with tables and charts that needs no other file", "content": {"text/html": {}}}},
 )
-def report_page(here: ServerContext, ref: Ref, limit: Members = 100) -> Response:
+def report_page(here: ServerContext, ref: JobRefParam, limit: MemberLimitParam = 100) -> Response:
     """The page has no script and no link to the server, so you can send it on."""
     job = here.service.job(ref)
-    page = standalone(here.reports.report(job, limit), job.ended_at or here.clock.now()).encode(errors="replace")
+    page = render_standalone_report(here.reports.report(job, limit), job.ended_at or here.clock.now()).encode(errors="replace")
     return Response(page, media_type="text/html", headers={"Content-Disposition": f'attachment; filename="{job.id}.html"'})

@@ -15,7 +15,7 @@ _VALUE = re.compile(r"([\w/+-]{1,64}):(-?[0-9]{1,3})", re.ASCII)  # the zone's n
 ZONE: ContextVar[tzinfo] = ContextVar("zone", default=UTC)  # of the current request
 
 
-def zone_of(cookie: str) -> tzinfo:
+def parse_zone_cookie(cookie: str) -> tzinfo:
     if not (found := _VALUE.fullmatch(cookie)):
         return UTC
     try:
@@ -24,7 +24,7 @@ def zone_of(cookie: str) -> tzinfo:
         return timezone(timedelta(minutes=int(found[2])))
 
 
-class ReaderZone:
+class TimeZoneMiddleware:
     """ASGI middleware that sets ``ZONE``."""
 
     def __init__(self, app: ASGIApp) -> None:
@@ -32,5 +32,5 @@ class ReaderZone:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http":
-            ZONE.set(zone_of(HTTPConnection(scope).cookies.get(COOKIE, "")))
+            ZONE.set(parse_zone_cookie(HTTPConnection(scope).cookies.get(COOKIE, "")))
         await self._app(scope, receive, send)

@@ -7,25 +7,25 @@ from typing import Annotated, cast
 
 from fastapi import Depends, Path, Query, Request
 
-from api.http.errors import invalid
+from api.http.errors import validation_error
 from api.security import auth
 from keepstep.schemas import FieldProblem
-from orchestrator.bootstrap import Control
+from orchestrator.bootstrap import ControlPlane
 from orchestrator.core.spec.errors import MAX_PROBLEMS
-from orchestrator.use_cases import Status, UseCases
+from orchestrator.use_cases import ServerHealth, UseCases
 
 
 async def _use_cases(request: Request) -> UseCases:  # async, because FastAPI runs other dependencies in a thread
-    return cast(Control, request.app.state.control).use_cases(auth.principal_of(request.scope))
+    return cast(ControlPlane, request.app.state.control).use_cases(auth.get_principal(request.scope))
 
 
-async def _status(request: Request) -> Status:
-    return cast(Control, request.app.state.control)
+async def _status(request: Request) -> ServerHealth:
+    return cast(ControlPlane, request.app.state.control)
 
 
 ServerContext = Annotated[UseCases, Depends(_use_cases)]
-ServerStatus = Annotated[Status, Depends(_status)]
-Ref = Annotated[
+ServerStatus = Annotated[ServerHealth, Depends(_status)]
+JobRefParam = Annotated[
     str,
     Path(
         min_length=1,
@@ -33,14 +33,14 @@ Ref = Annotated[
         description="Job id or name, 1 to 200 characters. If shared: the newest job, active first; 409 if projects share it.",
     ),
 ]
-Number = Annotated[int, Path(ge=0, le=10**9, description="As in the list of incidents, 0 to 1000000000.")]
-Limit = Annotated[int, Query(ge=1, le=200, description="Maximum number of items per page, 1 to 200.")]
-Cursor = Annotated[str | None, Query(max_length=500, description="`next_cursor` from the previous page, at most 500 characters.")]
+IncidentNumberParam = Annotated[int, Path(ge=0, le=10**9, description="As in the list of incidents, 0 to 1000000000.")]
+LimitParam = Annotated[int, Query(ge=1, le=200, description="Maximum number of items per page, 1 to 200.")]
+CursorParam = Annotated[str | None, Query(max_length=500, description="`next_cursor` from the previous page, at most 500 characters.")]
 
 
-async def only_known(request: Request) -> None:
+async def refuse_unknown_params(request: Request) -> None:
     """Refuse unknown query parameters, so that a misspelled one is not silently ignored."""
     known = [field.alias for field in request.scope["route"].dependant.query_params]
     message = f"unknown parameter; known here: {', '.join(known) or 'none'}"
     if unknown := list(islice((name for name in request.query_params if name not in known), MAX_PROBLEMS + 1)):
-        raise invalid([FieldProblem(field=name, message=message) for name in unknown])
+        raise validation_error([FieldProblem(field=name, message=message) for name in unknown])

@@ -21,7 +21,7 @@ from pydantic import TypeAdapter
 
 from api.http import threads
 from api.rest import examples
-from api.rest.openapi import describe_fields, with_names
+from api.rest.openapi import apply_public_names, describe_fields
 from api.rest.routes import jobs, join, live_inspection, nodes, profiles, projects, receivers, users
 from keepstep.schemas import Problem
 
@@ -51,13 +51,13 @@ PAGE = f"""<!doctype html>
 """
 
 
-def install(app: FastAPI) -> None:
+def install_docs(app: FastAPI) -> None:
     """Add the description to ``app``. It covers all routes that exist at the first request for it."""
-    router = APIRouter(include_in_schema=False, route_class=threads.Route)
+    router = APIRouter(include_in_schema=False, route_class=threads.PooledRoute)
 
     @cache
     def document() -> bytes:
-        return json.dumps(described(app)).encode()
+        return json.dumps(build_openapi(app)).encode()
 
     @router.get("/openapi.json")
     def openapi() -> Response:
@@ -71,12 +71,12 @@ def install(app: FastAPI) -> None:
     app.mount("/docs", StaticFiles(directory=str(files("fastapi_offline") / "static")))  # Swagger UI
 
 
-def described(app: FastAPI) -> dict[str, Any]:
+def build_openapi(app: FastAPI) -> dict[str, Any]:
     """Return FastAPI's description, plus the token and the models of bodies that routes read themselves."""
-    schema = with_names(get_openapi(title=app.title, version=app.version, description=app.description, routes=app.routes))
+    schema = apply_public_names(get_openapi(title=app.title, version=app.version, description=app.description, routes=app.routes))
     components = schema["components"]
     models: tuple[Any, ...] = (
-        *jobs.component_models(),
+        *jobs.list_body_models(),
         *nodes.BODIES,
         *live_inspection.BODIES,
         *users.BODIES,

@@ -10,8 +10,8 @@ import time
 from collections.abc import AsyncGenerator
 
 from api.http import threads
-from api.http.streaming import ALIVE_S, WAITING, event
-from api.rest.serializers.jobs import event_answer
+from api.http.streaming import ALIVE_S, WAITING, format_sse_event
+from api.rest.serializers.jobs import serialize_event
 from orchestrator.core.model.entities import Job
 from orchestrator.use_cases import UseCases
 
@@ -19,17 +19,17 @@ POLL_S = 0.5
 PAGE = 200
 
 
-async def as_events(here: UseCases, job_id: str, since: int) -> AsyncGenerator[bytes]:
-    """Yield an ``event`` for each event after the id ``since``, then ``end`` with the job's state."""
+async def stream_job_events(here: UseCases, job_id: str, since: int) -> AsyncGenerator[bytes]:
+    """Yield an ``format_sse_event`` for each event after the id ``since``, then ``end`` with the job's state."""
     sent_at = time.monotonic()
     while True:
-        job, since, news = await threads.STREAMS.run(_news, here, job_id, since)
+        job, since, news = await threads.STREAMS.run(_read_new_events, here, job_id, since)
         if news:
             sent_at = time.monotonic()
             yield news
         elif job.state.final:
             end = {"id": job.id, "state": job.state, "reason": job.reason, "message": job.message, "message_source": job.message_source}
-            yield event("end", end).encode()
+            yield format_sse_event("end", end).encode()
             return
         else:
             if time.monotonic() - sent_at >= ALIVE_S:
@@ -38,9 +38,9 @@ async def as_events(here: UseCases, job_id: str, since: int) -> AsyncGenerator[b
             await asyncio.sleep(POLL_S)
 
 
-def _news(here: UseCases, job_id: str, since: int) -> tuple[Job, int, bytes]:
+def _read_new_events(here: UseCases, job_id: str, since: int) -> tuple[Job, int, bytes]:
     """Return the job, the id of the last new event, and the new events as they are sent."""
     job = here.service.job(job_id)  # before its events: if it is final now, the list below is complete
-    answers = [event_answer(each) for each in here.queries.events_after(job_id, since, PAGE)]
-    text = "".join(event("event", each, each["id"]) for each in answers)
+    answers = [serialize_event(each) for each in here.queries.events_after(job_id, since, PAGE)]
+    text = "".join(format_sse_event("event", each, each["id"]) for each in answers)
     return job, max((each["id"] or since for each in answers), default=since), text.encode()

@@ -18,13 +18,24 @@ from itertools import accumulate
 from operator import itemgetter
 
 from api.http import threads
-from api.http.streaming import ALIVE_S, WAITING, event
-from api.http.timestamps import log_time
+from api.http.streaming import ALIVE_S, WAITING, format_sse_event
+from api.http.timestamps import format_log_time
 from api.rest.serializers.jobs import describe_protection
-from keepstep.common.formatting.log_lines import NO_TIME, labelled
-from orchestrator.adapters.storage.logs import LONGEST_LINE, Chunk, LogStore, Part, Position, cut, overwritten, read, tail, times
+from keepstep.common.formatting.log_lines import NO_TIME, label_line
+from orchestrator.adapters.storage.logs import (
+    LONGEST_LINE,
+    LogChunk,
+    LogFile,
+    LogPosition,
+    LogStore,
+    count_overwritten_bytes,
+    find_tail,
+    read_line_times,
+    read_log,
+    split_lines,
+)
 from orchestrator.core.model.entities import Job
-from workers.logs.progress_bars import folded
+from workers.logs.progress_bars import render_line
 
 POLL_S = 0.2
 JOB_INTERVAL_S = 1.0  # between database queries about the job
@@ -39,7 +50,7 @@ CURSOR = re.compile(rf"a(\d{{1,9}})\.g(\d{{1,9}}):((?:{PLACE}(?:,{PLACE})*)?)")
 
 
 @dataclass(frozen=True)
-class Wanted:
+class LogSelection:
     """What the client requested. ``tail``: last lines per rank; None: everything."""
 
     rank: int | None = None
@@ -49,28 +60,28 @@ class Wanted:
 
 
 @dataclass
-class Cursor:
+class LogStreamCursor:
     """A stream's position: a generation, and a position in the log of each of its ranks."""
 
     attempt: int
     generation: int
-    positions: dict[int, Position] = field(default_factory=dict)
+    positions: dict[int, LogPosition] = field(default_factory=dict)
 
     def __str__(self) -> str:
         places = ",".join(f"{rank}={position.ident}.{position.offset}" for rank, position in self.positions.items())
         return f"a{self.attempt}.g{self.generation}:{places}"
 
 
-def parse_cursor(text: str) -> Cursor:
+def parse_cursor(text: str) -> LogStreamCursor:
     """Parse what ``str(cursor)`` returned. Raises ValueError."""
     match = CURSOR.fullmatch(text)
     if match is None:
         raise ValueError("is not a valid event id of this log; leave out Last-Event-ID to start from the beginning")
     places = (re.split("[=.]", place) for place in match[3].split(",") if place)
-    return Cursor(int(match[1]), int(match[2]), {int(rank): Position(ident, int(offset)) for rank, ident, offset in places})
+    return LogStreamCursor(int(match[1]), int(match[2]), {int(rank): LogPosition(ident, int(offset)) for rank, ident, offset in places})
 
 
-class Text:
+class PlainTextFormat:
     """Plain text. Each line may begin with its time (``timed``) and its rank (``prefixed``); then parts of long lines become lines.
     ``marked``: a line marks restarts."""
 
@@ -79,23 +90,23 @@ class Text:
         self._generation: int | None = None
         self._line_ended = True
 
-    def line(self, rank: int, at: int, text: str, cursor: Cursor) -> str:
+    def line(self, rank: int, at: int, text: str, cursor: LogStreamCursor) -> str:
         mark = ""
         if self._marked and self._generation not in (None, cursor.generation):
             mark = f"{'' if self._line_ended else chr(10)}[keepstep] ranks were restarted: generation {cursor.generation}\n"
-        text = labelled(text, rank if self._prefixed else None, (log_time(at) or NO_TIME) if self._timed else None)
+        text = label_line(text, rank if self._prefixed else None, (format_log_time(at) or NO_TIME) if self._timed else None)
         self._generation, self._line_ended = cursor.generation, text.endswith("\n")
         return mark + text
 
 
-def _log_event(rank: int, at: int, text: str, cursor: Cursor) -> str:
-    return event(
-        "log", {"attempt": cursor.attempt, "generation": cursor.generation, "rank": rank, "at": log_time(at), "text": text}, cursor
+def _log_event(rank: int, at: int, text: str, cursor: LogStreamCursor) -> str:
+    return format_sse_event(
+        "log", {"attempt": cursor.attempt, "generation": cursor.generation, "rank": rank, "at": format_log_time(at), "text": text}, cursor
     )
 
 
-async def stream(
-    logs: LogStore, wanted: Wanted, job: Job, ask: Callable[[], Job], since: Cursor | None, plain: Text | None
+async def stream_logs(
+    logs: LogStore, wanted: LogSelection, job: Job, ask: Callable[[], Job], since: LogStreamCursor | None, plain: PlainTextFormat | None
 ) -> AsyncGenerator[bytes]:
     """Yield the output that is ``wanted``, from the newest attempt or from the requested generation.
 
@@ -106,34 +117,34 @@ async def stream(
     def about(kind: str) -> bytes:
         data = {"id": job.id, "state": job.state, "reason": job.reason, "message": job.message, "generation": job.generation}
         data["message_source"] = job.message_source
-        return b"" if plain else event(kind, data | describe_protection(job)).encode()
+        return b"" if plain else format_sse_event(kind, data | describe_protection(job)).encode()
 
     attempt, asked_at, settled = job.attempt, time.monotonic(), False
     sent_at = time.monotonic()
-    pool = threads.logs(job.spec.checkpoint.storage)
-    starts = {} if since else await pool.ask(_starts, logs, wanted, attempt, wanted.tail, job.spec.resources.world_size)
+    pool = threads.get_logs_pool(job.spec.checkpoint.storage)
+    starts = {} if since else await pool.ask(_find_start_cursors, logs, wanted, attempt, wanted.tail, job.spec.resources.world_size)
     cursor = since or next(iter(starts.values()), None)
     yield about("job")
     while True:
         if wanted.follow and not job.state.final and time.monotonic() - asked_at >= JOB_INTERVAL_S:
             before, job, asked_at = job, await threads.STREAMS.run(ask), time.monotonic()
-            if _shown(job) != _shown(before):
+            if _visible_job_state(job) != _visible_job_state(before):
                 yield about("job")
         final = job.state.final or not wanted.follow
-        cursor = cursor or next(iter((await pool.ask(_starts, logs, wanted, attempt, None, 0)).values()), None)
-        ahead = await pool.ask(_ahead, logs, cursor)
+        cursor = cursor or next(iter((await pool.ask(_find_start_cursors, logs, wanted, attempt, None, 0)).values()), None)
+        ahead = await pool.ask(_list_later_generations, logs, cursor)
         # A generation that has just ended may still write output, so read it once more.
         flush = final or settled or len(ahead) > 1
         sent = False
         if cursor is not None:
-            async for data in pool.each(_news(logs, wanted.rank, cursor, flush, plain)):
+            async for data in pool.each(_read_new_output(logs, wanted.rank, cursor, flush, plain)):
                 sent = True
                 yield data
         if sent:
             sent_at = time.monotonic()
             continue
         if flush and ahead and wanted.generation is None:
-            cursor, settled = starts.get(ahead[0]) or Cursor(*ahead[0]), False
+            cursor, settled = starts.get(ahead[0]) or LogStreamCursor(*ahead[0]), False
         elif final or (flush and ahead):
             yield about("end")
             return
@@ -145,11 +156,11 @@ async def stream(
                 yield b"" if plain else WAITING.encode()
 
 
-def _shown(job: Job) -> tuple[object, ...]:
+def _visible_job_state(job: Job) -> tuple[object, ...]:
     return job.state, job.reason, job.attempt, job.generation, job.protection.report
 
 
-async def begun(source: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
+async def prefetch_first_chunk(source: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
     """Fetch the first item now, because errors cannot change the status once the response has started."""
     first = await anext(source)
 
@@ -161,7 +172,9 @@ async def begun(source: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
     return all_of_it()
 
 
-def _starts(logs: LogStore, wanted: Wanted, attempt: int, last: int | None, world_size: int) -> dict[tuple[int, int], Cursor]:
+def _find_start_cursors(
+    logs: LogStore, wanted: LogSelection, attempt: int, last: int | None, world_size: int
+) -> dict[tuple[int, int], LogStreamCursor]:
     """Return where to start in each (attempt, generation), oldest first. Empty if there are no logs yet.
 
     For the ``last`` lines of each rank, it includes as many earlier generations as it needs."""
@@ -171,13 +184,13 @@ def _starts(logs: LogStore, wanted: Wanted, attempt: int, last: int | None, worl
     elif last is None:
         found = [pair for pair in found if pair[0] >= attempt] or [pair for pair in found if pair[0] == found[-1][0]]
     if last is None or not found:
-        return {pair: Cursor(*pair) for pair in found[:1]}
-    starts: dict[tuple[int, int], Cursor] = {}
+        return {pair: LogStreamCursor(*pair) for pair in found[:1]}
+    starts: dict[tuple[int, int], LogStreamCursor] = {}
     missing = dict.fromkeys(range(world_size) if wanted.rank is None else [wanted.rank], last)
     for pair in reversed(found[-TAIL_GENERATIONS:]):
-        cursor = starts[pair] = Cursor(*pair)
+        cursor = starts[pair] = LogStreamCursor(*pair)
         for rank, parts in logs.ranks(*pair, wanted.rank).items():
-            position, lines = tail(parts, missing.get(rank, 0), TAIL_BYTES)
+            position, lines = find_tail(parts, missing.get(rank, 0), TAIL_BYTES)
             if position is not None:
                 cursor.positions[rank] = position
             missing[rank] = missing.get(rank, 0) - lines
@@ -186,15 +199,17 @@ def _starts(logs: LogStore, wanted: Wanted, attempt: int, last: int | None, worl
     return dict(reversed(starts.items()))
 
 
-def _ahead(logs: LogStore, cursor: Cursor | None) -> list[tuple[int, int]]:
+def _list_later_generations(logs: LogStore, cursor: LogStreamCursor | None) -> list[tuple[int, int]]:
     return [] if cursor is None else [pair for pair in logs.generations() if pair > (cursor.attempt, cursor.generation)]
 
 
-def _news(logs: LogStore, only: int | None, cursor: Cursor, flush: bool, plain: Text | None) -> Generator[bytes]:
+def _read_new_output(
+    logs: LogStore, only: int | None, cursor: LogStreamCursor, flush: bool, plain: PlainTextFormat | None
+) -> Generator[bytes]:
     """Yield the output that is stored now, merged by time, and move the cursor. Yields something whenever the cursor moves."""
     ranks = logs.ranks(cursor.attempt, cursor.generation, only)
     block = min(max(SMALLEST_BLOCK, ROUND_BYTES // max(1, len(ranks))), LARGEST_BLOCK)
-    sources = [_lines(logs, rank, parts, cursor, flush, block) for rank, parts in ranks.items()]
+    sources = [_read_rank_lines(logs, rank, parts, cursor, flush, block) for rank, parts in ranks.items()]
     form, waiting, size = plain.line if plain else _log_event, [], 0
     for at, rank, text, chunk, end in heapq.merge(*sources, key=itemgetter(0)):
         if not plain:  # only events need a position for every line, which is expensive
@@ -208,16 +223,16 @@ def _news(logs: LogStore, only: int | None, cursor: Cursor, flush: bool, plain: 
         yield "".join(waiting).encode()
 
 
-def _lines(
-    logs: LogStore, rank: int, parts: list[Part], cursor: Cursor, flush: bool, block: int
-) -> Iterator[tuple[int, int, str, Chunk, int]]:
+def _read_rank_lines(
+    logs: LogStore, rank: int, parts: list[LogFile], cursor: LogStreamCursor, flush: bool, block: int
+) -> Iterator[tuple[int, int, str, LogChunk, int]]:
     """Yield a rank's new lines as (time, rank, text, chunk, the line's end in the chunk). Moves the cursor after each chunk."""
     limit = block
     while parts:
-        chunk = read(parts, cursor.positions.get(rank), limit)
-        ends, texts = _shown_lines(chunk, flush)
+        chunk = read_log(parts, cursor.positions.get(rank), limit)
+        ends, texts = _split_lines(chunk, flush)
         if ends:
-            finished = times(parts, [chunk.start + end for end in ends])
+            finished = read_line_times(parts, [chunk.start + end for end in ends])
             if chunk.skipped:
                 yield finished[0], rank, SKIPPED, chunk, 0
             for at, text, end in zip(finished, texts, ends, strict=True):
@@ -232,12 +247,14 @@ def _lines(
         limit = block if ends else min(2 * limit, LARGEST_BLOCK)  # the line is longer than the block
 
 
-def _shown_lines(chunk: Chunk, flush: bool) -> tuple[list[int], list[str]]:
+def _split_lines(chunk: LogChunk, flush: bool) -> tuple[list[int], list[str]]:
     """Return where each line of a chunk ends, and its text. A progress bar's state ends with a carriage return."""
-    lines = cut(chunk.data, flush and chunk.at_end)
-    ends, texts = [*accumulate(map(len, lines))], [folded(line.decode("utf-8", "replace")) for line in lines]
+    lines = split_lines(chunk.data, flush and chunk.at_end)
+    ends, texts = [*accumulate(map(len, lines))], [render_line(line.decode("utf-8", "replace")) for line in lines]
     start = ends[-1] if ends else 0
-    if (chunk.at_end or not ends) and (covered := overwritten(chunk.data[start:])):  # an unfinished bar: show only its latest state
+    if (chunk.at_end or not ends) and (
+        covered := count_overwritten_bytes(chunk.data[start:])
+    ):  # an unfinished bar: show only its latest state
         ends.append(start + covered)
-        texts.append(folded(chunk.data[start : start + covered].decode("utf-8", "replace")) + "\r" if chunk.at_end else "")
+        texts.append(render_line(chunk.data[start : start + covered].decode("utf-8", "replace")) + "\r" if chunk.at_end else "")
     return ends, texts

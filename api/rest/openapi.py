@@ -27,9 +27,26 @@ from workers.contract.messages import FailureClass, Outcome, RankState
 from workers.contract.profiles import ProfileState
 
 ENUMS = (
-    AttemptState, CheckLevel, CheckStatus, ConditionStatus, FailureClass, HealthAction, JobState, NodeState, NodeStatus, Outcome,
-    ProfileState, ProtectionLevel, RankPhase, RankState, Severity, Source, UserRole, Verification, Wish,
-)  # fmt: skip
+    AttemptState,
+    CheckLevel,
+    CheckStatus,
+    ConditionStatus,
+    FailureClass,
+    HealthAction,
+    JobState,
+    NodeState,
+    NodeStatus,
+    Outcome,
+    ProfileState,
+    ProtectionLevel,
+    RankPhase,
+    RankState,
+    Severity,
+    Source,
+    UserRole,
+    Verification,
+    Wish,
+)
 _ENUM_NAMES = {frozenset(enum): enum.__name__ for enum in ENUMS}
 _TYPES = {name: kind for name, kind in vars(schemas).items() if is_typeddict(kind)}
 # Most answers get the suffix Out, because a section of the job spec may have the same name.
@@ -37,33 +54,33 @@ _PLAIN = {"CheckpointProgress", "CheckResult", "FieldProblem", "GpuUsage", "Node
 _SUFFIXED = re.compile(rf"(?<![A-Za-z])({'|'.join(_TYPES.keys() - _PLAIN)})(?![A-Za-z])")
 
 
-def with_names(document: dict[str, Any]) -> dict[str, Any]:
+def apply_public_names(document: dict[str, Any]) -> dict[str, Any]:
     """Return FastAPI's document with the public names of answers, and with references in place of their literals."""
     schemas = document["components"]["schemas"]
-    named = {_public(name): _linked(schema) | {"title": _public(schema["title"])} for name, schema in schemas.items()}
+    named = {_public_name(name): _link_schemas(schema) | {"title": _public_name(schema["title"])} for name, schema in schemas.items()}
     named |= {enum.__name__: TypeAdapter(enum).json_schema() for enum in ENUMS}
-    return document | {"paths": _linked(document["paths"]), "components": {"schemas": dict(sorted(named.items()))}}
+    return document | {"paths": _link_schemas(document["paths"]), "components": {"schemas": dict(sorted(named.items()))}}
 
 
 def describe_fields(schemas: dict[str, Any]) -> None:
     """Add the docstrings of the answers' fields. pydantic could, but it skips inherited fields, and would parse at every start."""
     for name, kind in _TYPES.items():
-        for field, text in _docstrings(kind) if _public(name) in schemas else ():  # some types are only bases
-            schemas[_public(name)]["properties"][field]["description"] = text
+        for field, text in _docstrings(kind) if _public_name(name) in schemas else ():  # some types are only bases
+            schemas[_public_name(name)]["properties"][field]["description"] = text
 
 
-def _public(name: str) -> str:
+def _public_name(name: str) -> str:
     return _SUFFIXED.sub(r"\1Out", name)
 
 
-def _linked(part: Any) -> Any:
+def _link_schemas(part: Any) -> Any:
     if isinstance(part, list):
-        return [_linked(each) for each in part]
+        return [_link_schemas(each) for each in part]
     if not isinstance(part, dict):
         return part
     if enum := _ENUM_NAMES.get(frozenset(part.get("enum", ()))):
         return {key: part[key] for key in part.keys() - {"enum", "type", "title"}} | {"$ref": f"#/components/schemas/{enum}"}
-    return {key: _public(value) if key == "$ref" else _linked(value) for key, value in part.items()}
+    return {key: _public_name(value) if key == "$ref" else _link_schemas(value) for key, value in part.items()}
 
 
 def _docstrings(kind: Any) -> Iterator[tuple[str, str]]:

@@ -19,7 +19,7 @@ from fastapi import Request
 from starlette.datastructures import FormData, UploadFile
 
 from api.http import body, threads
-from api.http.errors import ApiProblem, invalid
+from api.http.errors import HttpError, validation_error
 from api.rest.examples import BODIES
 from keepstep.client.errors import BadInput
 from keepstep.client.submission import job_file
@@ -32,7 +32,7 @@ from orchestrator.use_cases import UseCases
 
 LIMITS = f"{MAX_PACKED // 1024**2} MiB packed, {MAX_UNPACKED // 1024**2} MiB unpacked, {MAX_ENTRIES} entries"
 STORE_S = 240.0  # to check and store a bundle; the client gives up after 300 s
-PARSING = threads.Threads("job-files", 2, "server")  # separate, because large YAML takes seconds
+PARSING = threads.RequestPool("job-files", 2, "server")  # separate, because large YAML takes seconds
 GENERIC_TYPES = ("application/x-www-form-urlencoded", "application/octet-stream", "text/plain")  # the defaults of curl and others
 USAGE = "send `-F spec=@job.yaml -F code=@code.zip`"
 TOO_LARGE = f"has more than {body.MAX_JSON} bytes; put long text into a file of the code"
@@ -43,7 +43,7 @@ PARTS = {
 
 
 @dataclass(frozen=True)
-class Submission:
+class JobSubmission:
     """``code``: what came with the request. ``spec.bundle`` names it."""
 
     spec: JobSpec
@@ -52,7 +52,7 @@ class Submission:
 
 def describe_body() -> dict[str, Any]:
     """Return the three kinds of request body for ``openapi_extra``."""
-    described = body.documented(JobSpec)
+    described = body.request_body(JobSpec)
     content = described["requestBody"]["content"]
     example = yaml.safe_dump(BODIES["JobSpec"], sort_keys=False)
     content["application/yaml"] = {"schema": {"type": "string"}, "example": example}
@@ -61,10 +61,10 @@ def describe_body() -> dict[str, Any]:
     return described
 
 
-async def read_submission(request: Request) -> AsyncIterator[Submission]:
+async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
     """Yield the validated submission, as a dependency. Raises ApiProblem, BadBundle, Unavailable."""
     if body.media_type(request) != body.MULTIPART:
-        yield Submission(await _read_spec(request))
+        yield JobSubmission(await _read_spec(request))
         return
     form = await body.read_form(request, max_files=len(PARTS))
     try:
@@ -73,7 +73,7 @@ async def read_submission(request: Request) -> AsyncIterator[Submission]:
         fields = await PARSING.ask(_parse_job_file, written)
         upload = form.get("code")
         if not isinstance(upload, UploadFile):
-            yield Submission(await PARSING.ask(validate_spec, fields))
+            yield JobSubmission(await PARSING.ask(validate_spec, fields))
             return
         if fields.get("bundle") is not None:
             raise _refusal("bundle", "give either bundle or the form's `code`, not both")
@@ -82,7 +82,7 @@ async def read_submission(request: Request) -> AsyncIterator[Submission]:
             spec = await PARSING.ask(validate_spec, fields | {"bundle": code.sha256})
             if secret_field := find_written_secret(fields):
                 await PARSING.ask(_refuse_packed_job_file, written, secret_field, code)
-            yield Submission(spec, code)
+            yield JobSubmission(spec, code)
     finally:
         await form.close()
 
@@ -112,11 +112,11 @@ def validate_spec(fields: dict[str, Any]) -> JobSpec:
         data += piece.encode()
         if len(data) > body.MAX_JSON:
             raise _refusal("", TOO_LARGE)
-    return body.parsed(JobSpec, data)
+    return body.validate_body(JobSpec, data)
 
 
 async def _read_spec(request: Request) -> JobSpec:
-    data = await body.bounded(request)
+    data = await body.read_body(request)
     kind = body.media_type(request)
     is_unlabeled = kind in GENERIC_TYPES
     if kind.endswith("yaml") or (is_unlabeled and not data.lstrip().startswith(b"{")):
@@ -153,17 +153,17 @@ async def _read_part(part: UploadFile | str) -> bytes:
 
 def _parse_job_file(data: bytes | bytearray) -> dict[str, Any]:
     if len(data) > body.MAX_JSON:
-        raise ApiProblem(413, "body_too_large", f"spec: {TOO_LARGE}")
+        raise HttpError(413, "body_too_large", f"spec: {TOO_LARGE}")
     try:
-        return job_file.parse(data.decode("utf-8-sig"), "spec")
+        return job_file.parse_job_file(data.decode("utf-8-sig"), "spec")
     except UnicodeDecodeError:
         raise _refusal("spec", f"must be YAML or JSON in UTF-8; {USAGE}") from None
     except BadInput as error:
         raise _refusal("spec", *(line.removeprefix("spec: ") for line in error.lines)) from None
 
 
-def _refusal(field: str, *messages: str) -> ApiProblem:
-    return invalid([FieldProblem(field=_escape_surrogates(field), message=_escape_surrogates(message)) for message in messages])
+def _refusal(field: str, *messages: str) -> HttpError:
+    return validation_error([FieldProblem(field=_escape_surrogates(field), message=_escape_surrogates(message)) for message in messages])
 
 
 def _escape_surrogates(text: str) -> str:

@@ -24,14 +24,14 @@ from starlette.responses import RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from api.http import connections, errors, threads
-from api.http.request_limits import MAX_REFUSALS, RESERVE, ConnectionLimiter, MemoryLimiter, RefusalCounter, too_many_refusals
-from api.joining.gate import InvalidToken, gate_of
+from api.http.request_limits import MAX_REFUSALS, RESERVE, ConnectionLimiter, MemoryLimiter, RefusalCounter, refusal_limit_error
+from api.joining.gate import JoinTokenError, get_join_gate
 from api.joining.messages import PATHS as JOIN_PATHS
 from api.joining.tokens import GET_A_NEW_LINE
 from api.security import credentials, permissions, sessions
 from keepstep.common.validation.limits import REASON_HEADER
-from orchestrator.core.access.permissions import AuditEntry
-from orchestrator.errors import Forbidden, Refused, Unavailable
+from orchestrator.core.access.permissions import AuditRecord
+from orchestrator.errors import ForbiddenError, RefusedError, Unavailable
 from orchestrator.principal import Principal
 
 log = logging.getLogger(__name__)
@@ -46,10 +46,10 @@ LOGOUT = "/logout"
 READS = ("GET", "HEAD")
 CLOSE = {"Connection": "close"}  # a browser's next request would wait behind the body that we do not read
 RECHECK_S = 5.0
-_AUDIT = threads.Threads("audit", 4, "database")
+_AUDIT = threads.RequestPool("audit", 4, "database")
 
 
-def principal_of(scope: Scope) -> Principal:
+def get_principal(scope: Scope) -> Principal:
     """Return who sent the request. Raises KeyError at an OPEN path, so its route cannot use anything that needs a principal."""
     return cast(Principal, scope[PRINCIPAL])
 
@@ -60,7 +60,7 @@ def wants_page(request: Request) -> bool:
     return bool(PAGES.match(path)) or ("text/html" in request.headers.get("accept", "") and not path.startswith("/api/"))
 
 
-class Authentication:
+class AuthMiddleware:
     """ASGI middleware that refuses requests from strangers and from users who lack the permission. The others get their principal."""
 
     def __init__(self, app: ASGIApp) -> None:
@@ -85,100 +85,107 @@ class Authentication:
             await found(scope, receive, send)
             return
         scope[ISSUER] = found
-        with connections.trusted(scope, is_admin=False):
+        with connections.trust_connection(scope, is_admin=False):
             await self._app(scope, receive, send)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send, until_answered: ExitStack) -> None:
-        request, needs = Request(scope), permissions.needs(scope["method"], scope["path"])
+        request, needs = Request(scope), permissions.find_access_rule(scope["method"], scope["path"])
         try:
             found = await _identify(request)
             if isinstance(found, Principal):
                 found = scope[PRINCIPAL] = replace(found, permission=needs.permission, facts={})
                 until_answered.enter_context(self._connections.admit(found, request.app.state.control.user_limits.connections))
                 scope[RESERVE] = until_answered.enter_context(self._memory.admit(found))
-                until_answered.enter_context(threads.working_for(found))
+                until_answered.enter_context(threads.use_threads_of(found))
                 refusals = self._refusals.count(found, needs.action)
                 if needs.action and refusals <= MAX_REFUSALS:  # so the last entry says that the limit was reached
-                    send = await _audited(request, found, needs, send)
+                    send = await _audit_request(request, found, needs, send)
                     until_answered.callback(self._count_refusal, scope, needs.action)
                 if refusals >= MAX_REFUSALS:
-                    raise too_many_refusals(found)
+                    raise refusal_limit_error(found)
                 if not (needs.is_listed or found.may(needs.permission)):
-                    raise errors.ApiProblem(404, "no_such_route", "Not Found")
+                    raise errors.HttpError(404, "no_such_route", "Not Found")
                 found.require()
-        except (Unavailable, Forbidden, errors.ApiProblem) as error:  # the application's handlers do not cover middleware
-            kind = next(kind for kind in (Unavailable, Forbidden, errors.ApiProblem) if isinstance(error, kind))
+        except (Unavailable, ForbiddenError, errors.HttpError) as error:  # the application's handlers do not cover middleware
+            kind = next(kind for kind in (Unavailable, ForbiddenError, errors.HttpError) if isinstance(error, kind))
             found = cast(Response, await request.app.exception_handlers[kind](request, error))
             found.headers.update(CLOSE)
         if isinstance(found, Response):
             await found(scope, receive, send)
         else:
-            with connections.trusted(scope, found.is_admin), _while_entitled(request, found):
-                await self._app(scope, _rechecking(request, found, receive), send)
+            with connections.trust_connection(scope, found.is_admin), _cancel_on_revocation(request, found):
+                await self._app(scope, _recheck_after_body(request, found, receive), send)
 
     def _count_refusal(self, scope: Scope, action: str) -> None:
         """Count an audited request if it was refused, or if its client left before the answer."""
         if STATUS not in scope or 400 <= scope[STATUS] < 500:
-            self._refusals.add(principal_of(scope), action)
+            self._refusals.add(get_principal(scope), action)
 
 
 async def _identify(request: Request) -> Principal | Response:
     """Return who sends the request, or the answer that refuses it. Raises Unavailable."""
-    known = credentials.of(request)
+    known = credentials.get_verifier(request)
     scheme, _, given = request.headers.get("authorization", "").partition(" ")
     if scheme.lower() == "bearer":
-        if principal := await known.by_token(request, given.strip(" \t").encode("latin-1")):
+        if principal := await known.verify_token(request, given.strip(" \t").encode("latin-1")):
             return principal
-    elif principal := await _session(request):
-        if request.method in READS or sessions.same_origin(request.headers):
+    elif principal := await _find_session_user(request):
+        if request.method in READS or sessions.is_same_origin(request.headers):
             return principal
         detail = "a session permits changes only from KeepStep's own pages; send the token instead"
-        return errors.answer(403, "cross_origin", detail, headers=CLOSE)
+        return errors.problem_response(403, "cross_origin", detail, headers=CLOSE)
     elif wants_page(request) and (request.method in READS or "origin" in request.headers):  # browsers send Origin with every form
         if known.sessions.cookie in request.cookies:  # a forged cookie is a guess too
             await known.refuse(request, "")
-        return _to_login(request)
+        return _redirect_to_login(request)
     await known.refuse(request, "the token is unknown, revoked or expired" if scheme else "")
     what = "that token is unknown, revoked or expired" if scheme else "the request has no token"
     remedy = "run `keepstep login`, or send `Authorization: Bearer <token>`"
     detail = f"{what}: {remedy}. Get one from an admin, or from the file `token` of the server's state folder"
-    return errors.answer(401, "not_authenticated", detail, headers={"WWW-Authenticate": "Bearer"})
+    return errors.problem_response(401, "not_authenticated", detail, headers={"WWW-Authenticate": "Bearer"})
 
 
 async def _identify_issuer(request: Request) -> Principal | Response:
     """Return the admin behind the request's join token, or the answer that refuses it."""
     try:
-        gate = gate_of(request)
+        gate = get_join_gate(request)
         gate.require_open(request.scope["scheme"])
         return await gate.find_issuer(request.headers.get("authorization", "").removeprefix("Bearer "))
-    except InvalidToken as error:
-        await credentials.of(request).refuse(request, str(error))
-        return errors.answer(401, "not_authenticated", f"{error}; {GET_A_NEW_LINE}", headers={"WWW-Authenticate": "Bearer"})
-    except (Refused, Unavailable) as error:
-        return cast(Response, await errors.HANDLERS[Refused](request, error))
+    except JoinTokenError as error:
+        await credentials.get_verifier(request).refuse(request, str(error))
+        return errors.problem_response(401, "not_authenticated", f"{error}; {GET_A_NEW_LINE}", headers={"WWW-Authenticate": "Bearer"})
+    except (RefusedError, Unavailable) as error:
+        return cast(Response, await errors.HANDLERS[RefusedError](request, error))
 
 
-async def _session(request: Request) -> Principal | None:
+async def _find_session_user(request: Request) -> Principal | None:
     """Return the user of the request's session. Raises Unavailable, but the first admin can still sign out from that error's page."""
-    known = credentials.of(request)
+    known = credentials.get_verifier(request)
     session = known.sessions.read(request)
     request.scope[sessions.CSRF] = session or ""
-    return await known.by_ticket(request, session) if session and request.scope["path"] == LOGOUT else await known.by_session(request)
+    return (
+        await known.verify_ticket(request, session) if session and request.scope["path"] == LOGOUT else await known.verify_session(request)
+    )
 
 
-def _facts(request: Request, entry: AuditEntry, principal: Principal) -> dict[str, str]:
+def _collect_audit_facts(request: Request, entry: AuditRecord, principal: Principal) -> dict[str, str]:
     facts, code = principal.facts or {}, request.scope.get(errors.CODE)
     return facts if code is None else facts | {"detail": f"{facts.get('detail', entry.detail)}: {code}"}
 
 
-async def _audited(request: Request, principal: Principal, needs: permissions.Needs, send: Send) -> Send:
+async def _audit_request(request: Request, principal: Principal, needs: permissions.AccessRule, send: Send) -> Send:
     """Add the request's entry to the audit log. Return a ``send`` that adds the outcome before it answers. Raises Unavailable."""
-    known, reason = credentials.of(request), unquote(request.headers.get(REASON_HEADER, ""))[:500]
-    entry = AuditEntry(
-        known.clock.now(), principal.user, needs.action, needs.target[:300], reason=reason,
+    known, reason = credentials.get_verifier(request), unquote(request.headers.get(REASON_HEADER, ""))[:500]
+    entry = AuditRecord(
+        known.clock.now(),
+        principal.user,
+        needs.action,
+        needs.target[:300],
+        reason=reason,
         detail=f"{request.method} {request.scope['path'][:300]}",
-        address=credentials.address_of(request), token=principal.token.id if principal.token else "",
-    )  # fmt: skip
+        address=credentials.client_address(request),
+        token=principal.token.id if principal.token else "",
+    )
     try:
         entry_id = await _AUDIT.run(known.audit.add, entry)
     except Unavailable:
@@ -190,7 +197,7 @@ async def _audited(request: Request, principal: Principal, needs: permissions.Ne
         if message["type"] == "http.response.start":
             request.scope[STATUS] = message["status"]
             try:
-                await _AUDIT.run(known.audit.finish, entry_id, message["status"], _facts(request, entry, principal))
+                await _AUDIT.run(known.audit.finish, entry_id, message["status"], _collect_audit_facts(request, entry, principal))
             except Unavailable as error:
                 log.warning("entry %d of the audit log lacks its outcome, %s: %s", entry_id, message["status"], error)
         await send(message)
@@ -198,21 +205,21 @@ async def _audited(request: Request, principal: Principal, needs: permissions.Ne
     return with_outcome
 
 
-def _rechecking(request: Request, principal: Principal, receive: Receive) -> Receive:
+def _recheck_after_body(request: Request, principal: Principal, receive: Receive) -> Receive:
     """Return a ``receive`` that identifies the user again at the end of the body. A client can delay that end for days."""
 
     async def receive_and_check() -> Message:
         message = await receive()
         is_last = message["type"] == "http.request" and not message.get("more_body")
         if is_last and await _identify(request) != principal:
-            raise Forbidden("your rights changed or ended during this request; send it again, or ask an admin")
+            raise ForbiddenError("your rights changed or ended during this request; send it again, or ask an admin")
         return message
 
     return receive if request.method in READS else receive_and_check
 
 
 @contextmanager
-def _while_entitled(request: Request, principal: Principal) -> Iterator[None]:
+def _cancel_on_revocation(request: Request, principal: Principal) -> Iterator[None]:
     """Cancel a long answer, such as a followed log, if its token ends or its user's rights change."""
     answering = asyncio.current_task()
     if principal.token is None or request.method not in READS or answering is None:
@@ -223,7 +230,7 @@ def _while_entitled(request: Request, principal: Principal) -> Iterator[None]:
         while True:
             await asyncio.sleep(RECHECK_S)
             with suppress(Unavailable):
-                if await credentials.LOOKUPS.ask(credentials.of(request).users.by_token_id, token_id) != principal:
+                if await credentials.LOOKUPS.ask(credentials.get_verifier(request).users.by_token_id, token_id) != principal:
                     answering.cancel()
 
     watching = asyncio.create_task(watch(principal.token.id))
@@ -233,7 +240,7 @@ def _while_entitled(request: Request, principal: Principal) -> Iterator[None]:
         watching.cancel()
 
 
-def _to_login(request: Request) -> Response:
+def _redirect_to_login(request: Request) -> Response:
     if request.method not in READS:
         return RedirectResponse(connections.LOGIN, 303, CLOSE)
     wanted = (request.scope["raw_path"] + b"?" + request.scope["query_string"]).removesuffix(b"?")

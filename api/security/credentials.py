@@ -18,8 +18,8 @@ from starlette.requests import Request
 
 from api.http import threads
 from api.security import sessions
-from orchestrator.bootstrap import Control
-from orchestrator.core.access.permissions import AuditEntry
+from orchestrator.bootstrap import ControlPlane
+from orchestrator.core.access.permissions import AuditRecord
 from orchestrator.errors import Unavailable
 from orchestrator.principal import Principal, first_admin
 from orchestrator.services.accounts.users import SECRET
@@ -32,47 +32,49 @@ OTHERS = "other addresses"
 log = logging.getLogger(__name__)
 REFUSE_S = 1.0  # delay of a refusal; limits 1000 connections to 1000 guesses a second
 WINDOW_S, EACH, MOST = 60.0, 5, 50  # failed logins get entries of their own: this many per address, and in all, in each window
-LOOKUPS = threads.Threads("tokens", 4, "database")
-_FAILURES = threads.Threads("failed-logins", 1, "database")
+LOOKUPS = threads.RequestPool("tokens", 4, "database")
+_FAILURES = threads.RequestPool("failed-logins", 1, "database")
 
 
-class Credentials:
+class CredentialVerifier:
     """The server's token, and the sessions and login links that are signed with it."""
 
-    def __init__(self, token: str, control: Control) -> None:
-        self.sessions = sessions.Sessions(token, control.clock, control.store)
-        self.links = sessions.Tickets(token, "login link", sessions.LINK_S, control.clock)
+    def __init__(self, token: str, control: ControlPlane) -> None:
+        self.sessions = sessions.SessionManager(token, control.clock, control.store)
+        self.links = sessions.TicketSigner(token, "login link", sessions.LINK_S, control.clock)
         self.users, self.audit, self.clock = control.users, control.store.audit, control.clock
         self._expected = _digest(token.encode())
-        self._refused = Repeated(log, "refused a request without the right token")
+        self._refused = ThrottledLog(log, "refused a request without the right token")
         self._failures: Counter[str] = Counter()
         self._unrecorded = 0
 
-    async def by_token(self, request: Request, given: bytes) -> Principal | None:
+    async def verify_token(self, request: Request, given: bytes) -> Principal | None:
         """Raises Unavailable."""
         if hmac.compare_digest(_digest(given), self._expected):
-            return first_admin(address_of(request))
+            return first_admin(client_address(request))
         secret = given.decode("latin-1")
         return await LOOKUPS.ask(self.users.by_secret, secret) if SECRET.fullmatch(secret) else None
 
-    async def by_ticket(self, request: Request, ticket_id: str) -> Principal | None:
+    async def verify_ticket(self, request: Request, ticket_id: str) -> Principal | None:
         """Return the user of a session or a login link. None: the token that started it has ended. Raises Unavailable."""
-        token_id = sessions.token_of(ticket_id)
-        return await LOOKUPS.ask(self.users.by_token_id, token_id) if token_id else first_admin(address_of(request))
+        token_id = sessions.ticket_token_id(ticket_id)
+        return await LOOKUPS.ask(self.users.by_token_id, token_id) if token_id else first_admin(client_address(request))
 
-    async def by_session(self, request: Request) -> Principal | None:
+    async def verify_session(self, request: Request) -> Principal | None:
         session = await self.sessions.active(request)
-        return None if session is None else await self.by_ticket(request, session)
+        return None if session is None else await self.verify_ticket(request, session)
 
     async def record_login(self, request: Request, principal: Principal, how: str) -> None:
         """Raises Unavailable."""
         token_id = principal.token.id if principal.token else ""
-        entry = AuditEntry(self.clock.now(), principal.user, "Login", detail=how, address=address_of(request), token=token_id, status=303)
+        entry = AuditRecord(
+            self.clock.now(), principal.user, "Login", detail=how, address=client_address(request), token=token_id, status=303
+        )
         await LOOKUPS.ask(self.audit.add, entry)
 
     async def refuse(self, request: Request, why: str) -> None:
         """Log a refused request and make its sender wait. ``why``: for the audit log; empty if the request had no credentials."""
-        address = address_of(request)
+        address = client_address(request)
         self._refused.add(address)
         await asyncio.gather(asyncio.sleep(REFUSE_S), *([self._record(address, why)] if why else []))
 
@@ -94,15 +96,15 @@ class Credentials:
 
     async def _add_failure(self, address: str, why: str) -> None:
         with suppress(Unavailable):  # the server's log has it too
-            await _FAILURES.ask(self.audit.add, AuditEntry(self.clock.now(), "", "LoginFailed", detail=why, address=address, status=401))
+            await _FAILURES.ask(self.audit.add, AuditRecord(self.clock.now(), "", "LoginFailed", detail=why, address=address, status=401))
 
 
-def of(request: Request) -> Credentials:
+def get_verifier(request: Request) -> CredentialVerifier:
     """Return the credentials of the server that answers ``request``."""
-    return cast(Credentials, request.app.state.credentials)
+    return cast(CredentialVerifier, request.app.state.credentials)
 
 
-def address_of(request: Request) -> str:
+def client_address(request: Request) -> str:
     return request.client.host[:45] if request.client else "unknown"  # a proxy may forward anything
 
 
@@ -111,7 +113,7 @@ def _digest(token: bytes) -> bytes:
     return hashlib.sha256(token).digest()
 
 
-class Repeated:
+class ThrottledLog:
     """Limits a log line that any client can trigger, so that a flood displaces nothing else.
 
     Logs the first occurrence at once, and a summary of all others a minute later."""

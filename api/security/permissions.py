@@ -72,19 +72,19 @@ CONFIRMATIONS = re.compile(r"/submit|/(jobs|nodes)/[^/]+/")
 _COMPILED = [(key.partition(" ")[0], compile_path(key.partition(" ")[2])[0], rule) for key, rule in TABLE.items()]
 
 
-class Needs(NamedTuple):
+class AccessRule(NamedTuple):
     permission: Permission
     action: str = ""
     target: str = ""
     is_listed: bool = True
 
 
-def needs(method: str, path: str) -> Needs:
+def find_access_rule(method: str, path: str) -> AccessRule:
     """Return what a request needs. Paths are matched with the router's own patterns, so that both agree."""
     is_page = not path.startswith(f"{API}/")
     below = path if is_page else path.removeprefix(API)
     for listed, pattern, (permission, action) in _COMPILED:
         confirms = is_page and (method, listed) == ("GET", "POST") and CONFIRMATIONS.match(below)
         if (listed == method or confirms or (listed, method) == ("GET", "HEAD")) and (match := pattern.match(below)):
-            return Needs(permission, "" if confirms else action, (named := match.groupdict()).get("target") or named.get("ref", ""))
-    return Needs(ADMINISTER, is_listed=False)
+            return AccessRule(permission, "" if confirms else action, (named := match.groupdict()).get("target") or named.get("ref", ""))
+    return AccessRule(ADMINISTER, is_listed=False)

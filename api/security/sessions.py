@@ -17,31 +17,31 @@ from starlette.types import Scope
 
 from api.http import threads
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.ports import Clock
+from orchestrator.ports import WallClock
 from orchestrator.principal import Principal
 
 SESSION_S = 7 * 24 * 3600
 LINK_S = 5 * 60
 RECHECK_S = 5.0  # other replicas learn of a sign-out this late, which saves most polls a query
-THREADS = threads.Threads("sessions", 2, "database")
+THREADS = threads.RequestPool("sessions", 2, "database")
 CSRF = "keepstep.csrf"  # key in the scope of a request with a session
 
 
-class Tickets:
+class TicketSigner:
     """Random ids with an expiry, signed for one ``purpose``."""
 
-    def __init__(self, token: str, purpose: str, lifetime_s: int, clock: Clock) -> None:
+    def __init__(self, token: str, purpose: str, lifetime_s: int, clock: WallClock) -> None:
         self._signer = Signer(token, salt=purpose, key_derivation="hmac", digest_method=hashlib.sha256)
         self._lifetime_s, self._clock = lifetime_s, clock
 
     def create(self, principal: Principal, current: str | None = None) -> str:
         """Return a ticket that ends with the principal's token. It keeps the id ``current`` if that belongs to the same token."""
         token_id = principal.token.id if principal.token else ""
-        ticket_id = current if current and token_of(current) == token_id else f"{secrets.token_hex(16)}{token_id}"
+        ticket_id = current if current and ticket_token_id(current) == token_id else f"{secrets.token_hex(16)}{token_id}"
         # itsdangerous has timestamps too, but refuses those of a replica whose clock is a second ahead.
         return self._signer.sign(f"{ticket_id}.{self._clock.now() + self._lifetime_s:.0f}").decode()
 
-    def id_of(self, ticket: str) -> str | None:
+    def read_ticket_id(self, ticket: str) -> str | None:
         """Return the id of ``ticket``, or None if it is forged or has expired."""
         try:
             name, expiry = self._signer.unsign(ticket).decode().split(".")
@@ -50,10 +50,10 @@ class Tickets:
         return name if self._clock.now() < int(expiry) else None
 
 
-class Sessions(Tickets):
+class SessionManager(TicketSigner):
     """Tickets in a cookie. The id of a session is also its CSRF value."""
 
-    def __init__(self, token: str, clock: Clock, store: SqlStore) -> None:
+    def __init__(self, token: str, clock: WallClock, store: SqlStore) -> None:
         super().__init__(token, "session", SESSION_S, clock)
         self._store = store
         self._active, self._active_since = set[str](), clock.now()
@@ -62,7 +62,7 @@ class Sessions(Tickets):
 
     def read(self, request: Request) -> str | None:
         """Return the id of the request's session, or None without a valid cookie. The session may have signed out."""
-        return self.id_of(request.cookies.get(self.cookie, ""))
+        return self.read_ticket_id(request.cookies.get(self.cookie, ""))
 
     async def active(self, request: Request) -> str | None:
         """Like ``read``, but return None if the session has signed out. Raises Unavailable."""
@@ -86,17 +86,17 @@ class Sessions(Tickets):
             self._active = set()
 
 
-def token_of(ticket_id: str) -> str:
+def ticket_token_id(ticket_id: str) -> str:
     """Return the id of the token behind a ticket; empty for the server's own."""
     return ticket_id[32:]
 
 
-def csrf_of(scope: Scope) -> str:
+def get_csrf_value(scope: Scope) -> str:
     """Return the CSRF value that forms must carry. It is empty with a bearer token, which browsers never send on their own."""
     return str(scope.get(CSRF, ""))
 
 
-def same_origin(headers: Headers) -> bool:
+def is_same_origin(headers: Headers) -> bool:
     """Return whether the browser says that one of our own pages sent the request. SameSite would also admit other ports and subdomains."""
     if "sec-fetch-site" in headers:  # only sent over TLS and to loopback
         return headers["sec-fetch-site"] == "same-origin"

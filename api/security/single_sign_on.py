@@ -20,13 +20,13 @@ from api.http import connections
 from api.security.auth import SINGLE_SIGN_ON
 from keepstep.client.transport import CERTIFICATES
 from orchestrator.errors import Unavailable
-from orchestrator.settings import Settings
+from orchestrator.settings import ServerSettings
 
 FLOW_S = 600  # to sign in at the provider
 ANSWER_S = 10.0
 
 
-class NotSignedIn(Exception):
+class SignInError(Exception):
     """The provider did not prove an address. The text says why."""
 
 
@@ -40,14 +40,14 @@ def _load_authorities() -> ssl.SSLContext:
     return context
 
 
-class Provider:
-    def __init__(self, settings: Settings) -> None:
+class OidcProvider:
+    def __init__(self, settings: ServerSettings) -> None:
         from authlib.integrations.starlette_client import OAuth  # type: ignore[import-untyped]  # here, because it is slow
 
         assert settings.oidc_issuer
         assert settings.oidc_client_secret
         self._public_url, self._trusts_email = settings.public_url, settings.oidc_trust_email
-        self._slots = asyncio.Semaphore(connections.most() // 2)
+        self._slots = asyncio.Semaphore(connections.connection_limit() // 2)
         self._client = OAuth().register(
             "provider",
             client_id=settings.oidc_client_id,
@@ -78,22 +78,22 @@ class Provider:
         """Return the verified address of the user whom the provider has sent back. Raises NotSignedIn."""
         # authlib reports an error before it checks the state, so any link could put its text on our page.
         if not await self._client.framework.get_state_data(request.session, request.query_params.get("state")):
-            raise NotSignedIn("this sign-in has expired, or began in another browser; try again")
+            raise SignInError("this sign-in has expired, or began in another browser; try again")
         try:
             token = await self._client.authorize_access_token(request)  # checks state, signature, issuer, audience, expiry and nonce
             claims: dict[str, Any] = dict(token["userinfo"])
             if "email" not in claims and (more := await self._client.userinfo(token=token))["sub"] == claims["sub"]:
                 claims = dict(more)
         except Exception as error:  # authlib and its two libraries each have their own
-            raise NotSignedIn(f"the provider's answer was not accepted: {str(error)[:200] or type(error).__name__}") from error
+            raise SignInError(f"the provider's answer was not accepted: {str(error)[:200] or type(error).__name__}") from error
         if not isinstance(email := claims.get("email"), str) or not email.isascii() or "@" not in email:
-            raise NotSignedIn("the provider named no email address")
+            raise SignInError("the provider named no email address")
         if claims.get("email_verified", self._trusts_email) not in (True, "true"):
-            raise NotSignedIn(f"the provider has not verified the address {email[:200]}")
+            raise SignInError(f"the provider has not verified the address {email[:200]}")
         return email.lower()
 
 
-class FlowCookie:
+class OidcCookieMiddleware:
     """ASGI middleware that gives authlib a signed cookie for its state, only during a sign-in."""
 
     def __init__(self, app: ASGIApp, secret: str, name: str) -> None:
@@ -103,6 +103,6 @@ class FlowCookie:
         await (self._with_cookie if scope.get("path", "").startswith(SINGLE_SIGN_ON) else self._app)(scope, receive, send)
 
 
-def of(request: Request) -> Provider | None:
-    provider: Provider | None = request.app.state.provider
+def get_provider(request: Request) -> OidcProvider | None:
+    provider: OidcProvider | None = request.app.state.provider
     return provider

@@ -12,7 +12,7 @@ from api.joining.gate import JoinGate
 from api.pages import app as pages
 from api.pages import reports as report_pages
 from api.rest import docs, examples
-from api.rest.dependencies import only_known
+from api.rest.dependencies import refuse_unknown_params
 from api.rest.routes import (
     audit,
     bundles,
@@ -36,10 +36,10 @@ from api.rest.routes import (
     uploads,
     users,
 )
-from api.security.auth import Authentication
-from api.security.credentials import Credentials
-from api.security.single_sign_on import FlowCookie, Provider
-from orchestrator.bootstrap import Control
+from api.security.auth import AuthMiddleware
+from api.security.credentials import CredentialVerifier
+from api.security.single_sign_on import OidcCookieMiddleware, OidcProvider
+from orchestrator.bootstrap import ControlPlane
 
 PREFIX = "/api/v1"
 ROUTERS = (
@@ -91,27 +91,27 @@ Submit the job, follow its log until it has ended, and download its model as `mo
 
 
 def create_app(
-    control: Control, token: str, *, jobs: bool = True, provider: Provider | None = None, join_gate: JoinGate | None = None
+    control: ControlPlane, token: str, *, jobs: bool = True, provider: OidcProvider | None = None, join_gate: JoinGate | None = None
 ) -> FastAPI:
     """Create the application. Every request needs ``token`` or a session, except health checks, the login and the API documentation.
 
     ``jobs``: False for a process that serves only health checks and metrics. ``provider``: for single sign-on."""
     app = FastAPI(title="KeepStep", version=version("keepstep"), description=ABOUT, openapi_url=None)
     app.state.control = control
-    app.state.credentials = Credentials(token, control)
+    app.state.credentials = CredentialVerifier(token, control)
     app.state.provider = provider
     app.state.join_gate = join_gate
-    errors.install(app)
+    errors.install_error_handlers(app)
     app.include_router(health.router)
     app.include_router(metrics.router)
     for router in ROUTERS if jobs else ():
-        app.include_router(router, prefix=PREFIX, dependencies=[Depends(only_known)], responses=errors.documented(422))
-    docs.install(app)
+        app.include_router(router, prefix=PREFIX, dependencies=[Depends(refuse_unknown_params)], responses=errors.error_responses(422))
+    docs.install_docs(app)
     if jobs:
         app.include_router(join.machine_router)
-        pages.install(app)
+        pages.install_pages(app)
     if provider is not None:
-        app.add_middleware(FlowCookie, secret=token, name=f"{app.state.credentials.sessions.cookie}-sso")
-    app.add_middleware(Authentication)  # middleware that is added later runs earlier
+        app.add_middleware(OidcCookieMiddleware, secret=token, name=f"{app.state.credentials.sessions.cookie}-sso")
+    app.add_middleware(AuthMiddleware)  # middleware that is added later runs earlier
     app.add_middleware(SecurityHeaders)
     return app

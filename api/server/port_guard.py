@@ -41,7 +41,7 @@ def refuse_other_listeners(listener: socket.socket) -> None:
 
 
 @contextmanager
-def guarding(listener: socket.socket) -> Iterator[list[int]]:
+def guard_port(listener: socket.socket) -> Iterator[list[int]]:
     """As root, guard the listener's port at its address and those of ``localhost``. Yield the guards' descriptors."""
     own, port = listener.getsockname()[:2]
     hosts = (own, "127.0.0.1", "::" if own in WILDCARDS else "::1") if os.geteuid() == 0 else ()

@@ -29,19 +29,19 @@ from pythonjsonlogger.json import JsonFormatter
 from api import server_record
 from api.http import connections
 from api.joining.gate import JoinGate
-from api.security.single_sign_on import Provider
+from api.security.single_sign_on import OidcProvider
 from api.server import port_guard
 from api.server.app import create_app
-from api.server.tls import TlsConnection, with_own_certificate
+from api.server.tls import TlsConnection, ensure_certificate
 from keepstep.client.errors import SettingsError
 from keepstep.schemas import Invitation
 from orchestrator import bootstrap
 from orchestrator.adapters.ray.cluster import embedded_cluster
 from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
-from orchestrator.roles import Role
-from orchestrator.settings import Settings, access_token
+from orchestrator.roles import ServerRole
+from orchestrator.settings import ServerSettings, access_token
 from orchestrator.state_folder import prepare_state_dir
-from workers.system.private_files import private_file
+from workers.system.private_files import private_opener
 
 log = logging.getLogger(__name__)
 SWITCH_S = 0.001
@@ -50,14 +50,14 @@ YOUNG_OBJECTS = 20_000
 COLLECT_S = 120  # between full garbage collections
 DRAIN_S = 2  # to finish responses at shutdown; then followed logs are cut off
 LOG_BYTES = 10 * 1024**2
-Ready = Callable[[str, Invitation | None], None]  # gets the server's address, and how machines join if they can
+ReadyCallback = Callable[[str, Invitation | None], None]  # gets the server's address, and how machines join if they can
 
 
-class Stop(BaseException):
+class StartupInterrupt(BaseException):
     """A signal arrived before the server was running."""
 
 
-class Server(uvicorn.Server):
+class HttpServer(uvicorn.Server):
     """Calls ``ready`` when it accepts requests, and leaves signals to its caller. Pass the sockets to ``serve``."""
 
     def __init__(self, config: uvicorn.Config, ready: Callable[[], None]) -> None:
@@ -68,7 +68,7 @@ class Server(uvicorn.Server):
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         for listener in sockets or ():
-            _share(listener, True)
+            _set_port_sharing(listener, True)
             with _explaining_errors(*listener.getsockname()[:2]):
                 listener.listen(connections.QUEUE)
                 port_guard.refuse_other_listeners(listener)  # a server that started at the same time
@@ -102,9 +102,9 @@ class Server(uvicorn.Server):
 
 
 def serve(
-    settings: Settings,
-    role: Role,
-    ready: Ready,
+    settings: ServerSettings,
+    role: ServerRole,
+    ready: ReadyCallback,
     nodes: int | None = None,
     gpus_per_node: int | None = None,
     *,
@@ -112,41 +112,41 @@ def serve(
     as_service: bool = False,
     say: Callable[[str], None] = log.info,
 ) -> int | None:
-    """Run a server until a signal arrives, and return that. For other arguments and errors see ``bootstrap.running``."""
+    """Run a server until a signal arrives, and return that. For other arguments and errors see ``bootstrap.run_control_plane``."""
     prepare_state_dir(settings.state_dir)
-    servers: list[Server] = []
-    name = server_record.RECONCILER if role is Role.RECONCILER else server_record.SERVER
+    servers: list[HttpServer] = []
+    name = server_record.RECONCILER if role is ServerRole.RECONCILER else server_record.SERVER
     with ExitStack() as stack:
-        stack.enter_context(server_record.only_one(settings.state_dir, name))
-        stack.enter_context(_signals(servers))
+        stack.enter_context(server_record.hold_state_lock(settings.state_dir, name))
+        stack.enter_context(_handle_stop_signals(servers))
         if settings.cluster_host:
             resolve_host(settings.cluster_host)
-        listener = stack.enter_context(_listening(settings))
-        settings = with_own_certificate(settings)
+        listener = stack.enter_context(_reserve_port(settings))
+        settings = ensure_certificate(settings)
         _log_to_file(settings.state_dir / f"{name}.log")
-        guards = stack.enter_context(port_guard.guarding(listener))
-        if not (tls := _tls(settings)):
+        guards = stack.enter_context(port_guard.guard_port(listener))
+        if not (tls := _tls_options(settings)):
             _warn_if_open(listener)
         token = access_token(settings)
-        address = _address(settings.host, listener, "https" if tls else "http")
+        address = _format_url(settings.host, listener, "https" if tls else "http")
         control = stack.enter_context(
-            bootstrap.running(settings, role, nodes, gpus_per_node, guards, adopts_storage=adopts_storage, say=say)
+            bootstrap.run_control_plane(settings, role, nodes, gpus_per_node, guards, adopts_storage=adopts_storage, say=say)
         )
-        gate = JoinGate(settings, control, address, partial(embedded_cluster.find, settings.state_dir), as_service)
+        gate = JoinGate(settings, control, address, partial(embedded_cluster.find_cluster, settings.state_dir), as_service)
 
         def announce() -> None:
             stack.enter_context(
-                server_record.announced(
+                server_record.publish_record(
                     settings.state_dir, address, token, name, str(settings.tls_certificate.absolute() if settings.tls_certificate else "")
                 )
             )
             ready(address, gate.invite() if settings.cluster_host else None)
 
-        provider = Provider(settings) if settings.oidc_issuer else None
-        app = create_app(control, token, jobs=role is not Role.RECONCILER, provider=provider, join_gate=gate)
+        provider = OidcProvider(settings) if settings.oidc_issuer else None
+        app = create_app(control, token, jobs=role is not ServerRole.RECONCILER, provider=provider, join_gate=gate)
         timer = {"callback_notify": _collect_garbage, "timeout_notify": COLLECT_S}
-        config = connections.config(app, timeout_graceful_shutdown=DRAIN_S, **timer, **tls)
-        servers.append(Server(config, announce))
+        config = connections.build_uvicorn_config(app, timeout_graceful_shutdown=DRAIN_S, **timer, **tls)
+        servers.append(HttpServer(config, announce))
         stay_responsive()
         asyncio.run(servers[0].serve(sockets=[listener]))
     return servers[0].stopped_by
@@ -169,12 +169,12 @@ def stay_responsive() -> None:
 
 
 @contextmanager
-def _signals(servers: list[Server]) -> Iterator[None]:
+def _handle_stop_signals(servers: list[HttpServer]) -> Iterator[None]:
     """Stop the server on SIGINT or SIGTERM. Before it runs, raise Stop."""
 
     def stop(number: int, _frame: object) -> None:
         if not servers:
-            raise Stop
+            raise StartupInterrupt
         servers[0].stopped_by = number
         servers[0].should_exit = True
 
@@ -187,15 +187,15 @@ def _signals(servers: list[Server]) -> Iterator[None]:
 
 
 @contextmanager
-def _listening(settings: Settings) -> Iterator[socket.socket]:
+def _reserve_port(settings: ServerSettings) -> Iterator[socket.socket]:
     """Reserve the port. This happens first, so that a port in use is reported at once. Raises SettingsError."""
     with _explaining_errors(settings.host, settings.port):
         family, _, _, _, place = socket.getaddrinfo(settings.host, settings.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
         listener = socket.socket(family, socket.SOCK_STREAM)
-        _share(listener, True)
+        _set_port_sharing(listener, True)
         try:
             port_guard.bind_beside_guards(listener, place)
-            _share(listener, False)  # otherwise another user could listen on this port before we do
+            _set_port_sharing(listener, False)  # otherwise another user could listen on this port before we do
         except OSError:
             listener.close()
             raise
@@ -213,12 +213,12 @@ def _explaining_errors(host: str, port: int) -> Iterator[None]:
         ) from error
 
 
-def _share(listener: socket.socket, shared: bool) -> None:
+def _set_port_sharing(listener: socket.socket, shared: bool) -> None:
     """Allow or forbid other sockets on this port that do not listen, such as closed connections of a previous server."""
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, shared)
 
 
-def _tls(settings: Settings) -> dict[str, Any]:
+def _tls_options(settings: ServerSettings) -> dict[str, Any]:
     """Return uvicorn's options for TLS; none if it is off. Raises SettingsError."""
     if settings.tls_certificate is None:
         return {}
@@ -242,13 +242,13 @@ def _warn_if_open(listener: socket.socket) -> None:
         print(f"warning: {warning}", file=sys.stderr, flush=True)
 
 
-def _address(host: str, listener: socket.socket, scheme: str) -> str:
+def _format_url(host: str, listener: socket.socket, scheme: str) -> str:
     port = listener.getsockname()[1]
     shown = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}.get(host, f"[{host}]" if ":" in host else host)
     return f"{scheme}://{shown}:{port}"
 
 
-class JsonLines(JsonFormatter):
+class JsonLineFormatter(JsonFormatter):
     """Writes one JSON object per line: at (UTC), level, logger, message, exc_info, and if known job, attempt, generation, rank."""
 
     def __init__(self) -> None:
@@ -258,16 +258,16 @@ class JsonLines(JsonFormatter):
         return {name: value for name, value in super().process_log_record(log_data).items() if value is not None}
 
 
-class PrivateLog(logging.handlers.RotatingFileHandler):
+class PrivateLogHandler(logging.handlers.RotatingFileHandler):
     """A log file that only its owner can read."""
 
     def _open(self) -> TextIOWrapper:
-        return open(self.baseFilename, "a", encoding=self.encoding, opener=private_file)
+        return open(self.baseFilename, "a", encoding=self.encoding, opener=private_opener)
 
 
 def _log_to_file(path: Path) -> None:
-    handler = PrivateLog(path, maxBytes=LOG_BYTES, backupCount=2, encoding="utf-8")
-    handler.setFormatter(JsonLines())
+    handler = PrivateLogHandler(path, maxBytes=LOG_BYTES, backupCount=2, encoding="utf-8")
+    handler.setFormatter(JsonLineFormatter())
     root = logging.getLogger()
     root.addHandler(handler)
     root.setLevel(logging.INFO)

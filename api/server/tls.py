@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from api.http import connections
-from orchestrator.settings import Settings
+from orchestrator.settings import ServerSettings
 from workers.system.private_files import replace_private
 from workers.system.ray_tls import alternative_name
 
@@ -32,15 +32,15 @@ _VALID_UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
 
 
 HANDSHAKE_BYTES = 4096  # per read
-Handshakes = dict[asyncio.Future[None], asyncio.Transport]  # unfinished, oldest first
+PendingHandshakes = dict[asyncio.Future[None], asyncio.Transport]  # unfinished, oldest first
 
 
 class TlsConnection(SSLProtocol):
-    """Encrypts one ``Connection``. ``handshakes``: shared by all connections of a server. ``arguments``: from uvicorn."""
+    """Encrypts one ``ClientConnection``. ``handshakes``: shared by all connections of a server. ``arguments``: from uvicorn."""
 
-    def __init__(self, context: ssl.SSLContext, handshakes: Handshakes, **arguments: Any) -> None:
+    def __init__(self, context: ssl.SSLContext, handshakes: PendingHandshakes, **arguments: Any) -> None:
         loop = asyncio.get_running_loop()
-        self._http = connections.Connection(**arguments)
+        self._http = connections.ClientConnection(**arguments)
         self._handshakes = handshakes
         self._handshake: asyncio.Future[None] = loop.create_future()
         self._handshake.add_done_callback(self._forget)
@@ -48,14 +48,14 @@ class TlsConnection(SSLProtocol):
 
     @property
     def max_size(self) -> int:  # type: ignore[override]
-        """Bytes per read. ``Connection`` sets that on its transport, where TLS would ignore it."""
+        """Bytes per read. ``ClientConnection`` sets that on its transport, where TLS would ignore it."""
         return getattr(self._http.transport, "max_size", HANDSHAKE_BYTES)
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         self._http.below_tls = transport
         super().connection_made(transport)
         self._handshakes[self._handshake] = transport
-        if len(self._handshakes) > connections.most() // 2:
+        if len(self._handshakes) > connections.connection_limit() // 2:
             oldest = next(iter(self._handshakes))
             self._handshakes.pop(oldest).abort()
 
@@ -64,7 +64,7 @@ class TlsConnection(SSLProtocol):
         self._handshakes.pop(handshake, None)
 
 
-def with_own_certificate(settings: Settings) -> Settings:
+def ensure_certificate(settings: ServerSettings) -> ServerSettings:
     """Return settings that name a certificate, if other machines join this server.
 
     Needs the lock of the state folder. Clients pin the certificate, so it lasts as long as the
@@ -74,7 +74,7 @@ def with_own_certificate(settings: Settings) -> Settings:
         return settings
     certificate_path, key_path = settings.state_dir / CERTIFICATE_FILE, settings.state_dir / KEY_FILE
     host = alternative_name(settings.cluster_host.encode("idna").decode())
-    if not (key_path.exists() and _is_for(certificate_path, host)):
+    if not (key_path.exists() and _matches_host(certificate_path, host)):
         key = ec.generate_private_key(ec.SECP256R1())
         certificate_path.unlink(missing_ok=True)  # or a crash would leave it beside another key
         replace_private(key_path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
@@ -82,7 +82,7 @@ def with_own_certificate(settings: Settings) -> Settings:
     return settings.model_copy(update={"tls_certificate": certificate_path, "tls_key": key_path})
 
 
-def _is_for(path: Path, host: x509.GeneralName) -> bool:
+def _matches_host(path: Path, host: x509.GeneralName) -> bool:
     try:
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
         return host in certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

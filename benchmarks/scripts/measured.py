@@ -15,13 +15,13 @@ import torch.distributed as dist
 from steady import steady
 
 from keepstep.common.stopwatch import STOPWATCH
-from keepstep.frameworks.pytorch.monitoring.timing import Timing
+from keepstep.frameworks.pytorch.monitoring.timing import TimingHooks
 from keepstep.protocol.status_page import StatusPage
 
 BLOCK = 4  # steps between two switches; the first does not count
 folder, seconds, step_ms = sys.argv[1], float(sys.argv[2]), int(os.environ["BENCH_STEP_MS"])
 dist.init_process_group("gloo")
-training, timing = steady(dist.get_rank(), folder), Timing(torch.device("cpu"))
+training, timing = steady(dist.get_rank(), folder), TimingHooks(torch.device("cpu"))
 board = StatusPage.create(Path(folder) / f"board-{dist.get_rank()}", 0, os.getpid())
 batches = iter(torch.utils.data.DataLoader(range(10**9)))
 

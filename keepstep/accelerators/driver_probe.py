@@ -7,7 +7,7 @@ import ctypes
 import sys
 
 
-def ask(library: str, *functions: str) -> str:
+def query_gpu_count(library: str, *functions: str) -> str:
     try:
         start, count, describe = (getattr(ctypes.CDLL(library), name) for name in functions)
     except (OSError, AttributeError):
@@ -20,4 +20,4 @@ def ask(library: str, *functions: str) -> str:
 
 
 if __name__ == "__main__":
-    print(ask(*sys.argv[1:]))
+    print(query_gpu_count(*sys.argv[1:]))

@@ -6,7 +6,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 
-class Fault(IntEnum):
+class GpuFault(IntEnum):
     """What an error means. One error causes others, so among several the lowest value counts."""
 
     HARDWARE = 1
@@ -22,11 +22,11 @@ class Fault(IntEnum):
 
 class ErrorText(NamedTuple):
     text: str
-    fault: Fault
+    fault: GpuFault
     code: int | None = None  # for which the source returns the text
 
 
-class Source(NamedTuple):
+class ErrorTextSource(NamedTuple):
     """Texts of one origin. They count only right after the pattern ``before``, because some are as common as "unknown error"."""
 
     name: str
@@ -34,91 +34,123 @@ class Source(NamedTuple):
     texts: tuple[ErrorText, ...]
 
 
-def _texts(fault: Fault, *texts: str) -> tuple[ErrorText, ...]:
+def _texts(fault: GpuFault, *texts: str) -> tuple[ErrorText, ...]:
     return tuple(ErrorText(text, fault) for text in texts)
 
 
 _CUDA_AND_HIP = (  # they agree in code and text
-    ErrorText("uncorrectable ECC error encountered", Fault.HARDWARE, 214),
-    ErrorText("unspecified launch failure", Fault.STALLED_GPU, 719),
-    ErrorText("unknown error", Fault.STALLED_GPU, 999),
-    ErrorText("device-side assert triggered", Fault.USER, 710),
-    ErrorText("an illegal memory access was encountered", Fault.USER, 700),
-    ErrorText("invalid configuration argument", Fault.USER, 9),
-    ErrorText("invalid device function", Fault.USER, 98),
-    ErrorText("invalid device ordinal", Fault.USER, 101),
-    ErrorText("no kernel image is available for execution on the device", Fault.USER, 209),
-    ErrorText("too many resources requested for launch", Fault.USER, 701),
-    ErrorText("operation not permitted when stream is capturing", Fault.USER, 900),
-    ErrorText("operation failed due to a previous error during capture", Fault.USER, 901),
-    ErrorText("out of memory", Fault.MEMORY, 2),
-    ErrorText("initialization error", Fault.UNKNOWN, 3),
-    ErrorText("the launch timed out and was terminated", Fault.UNKNOWN, 702),
+    ErrorText("uncorrectable ECC error encountered", GpuFault.HARDWARE, 214),
+    ErrorText("unspecified launch failure", GpuFault.STALLED_GPU, 719),
+    ErrorText("unknown error", GpuFault.STALLED_GPU, 999),
+    ErrorText("device-side assert triggered", GpuFault.USER, 710),
+    ErrorText("an illegal memory access was encountered", GpuFault.USER, 700),
+    ErrorText("invalid configuration argument", GpuFault.USER, 9),
+    ErrorText("invalid device function", GpuFault.USER, 98),
+    ErrorText("invalid device ordinal", GpuFault.USER, 101),
+    ErrorText("no kernel image is available for execution on the device", GpuFault.USER, 209),
+    ErrorText("too many resources requested for launch", GpuFault.USER, 701),
+    ErrorText("operation not permitted when stream is capturing", GpuFault.USER, 900),
+    ErrorText("operation failed due to a previous error during capture", GpuFault.USER, 901),
+    ErrorText("out of memory", GpuFault.MEMORY, 2),
+    ErrorText("initialization error", GpuFault.UNKNOWN, 3),
+    ErrorText("the launch timed out and was terminated", GpuFault.UNKNOWN, 702),
 )
-CUDA = Source("cudaGetErrorString", r"(?:CUDA|Cuda|\bcuda[A-Z ]).*[:'] ?", (
-    *_CUDA_AND_HIP,
-    ErrorText("uncorrectable NVLink error detected during the execution", Fault.HARDWARE, 220),
-    ErrorText("Invalid access of peer GPU memory over nvlink or a hardware error", Fault.HARDWARE, 226),
-    ErrorText("system not yet initialized", Fault.HARDWARE, 802),
-    ErrorText("system has unsupported display driver / cuda driver combination", Fault.HARDWARE, 803),
-    ErrorText("CUDA driver is a stub library", Fault.USER, 34),
-    ErrorText("CUDA driver version is insufficient for CUDA runtime version", Fault.USER, 35),
-    ErrorText("no CUDA-capable device is detected", Fault.USER, 100),  # a rank that was given GPUs also asks the driver
-    ErrorText("the provided PTX was compiled with an unsupported toolchain.", Fault.USER, 222),
-    ErrorText("an illegal instruction was encountered", Fault.USER, 715),
-    ErrorText("misaligned address", Fault.USER, 716),
-    ErrorText("forward compatibility was attempted on non supported HW", Fault.USER, 804),
-    ErrorText("CUDA-capable device(s) is/are busy or unavailable", Fault.UNKNOWN, 46),
-))  # fmt: skip
-CUDA_DRIVER = Source("cuda.h", "", (  # TensorFlow and JAX print these names
-    *_texts(Fault.HARDWARE, "CUDA_ERROR_ECC_UNCORRECTABLE", "CUDA_ERROR_NVLINK_UNCORRECTABLE", "CUDA_ERROR_CONTAINED"),
-    *_texts(Fault.HARDWARE, "CUDA_ERROR_SYSTEM_NOT_READY", "CUDA_ERROR_SYSTEM_DRIVER_MISMATCH"),
-    *_texts(Fault.STALLED_GPU, "CUDA_ERROR_LAUNCH_FAILED", "CUDA_ERROR_UNKNOWN"),
-    *_texts(Fault.USER, "CUDA_ERROR_ASSERT", "CUDA_ERROR_ILLEGAL_ADDRESS"),
-    *_texts(Fault.MEMORY, "CUDA_ERROR_OUT_OF_MEMORY"),
-))  # fmt: skip
-CUDA_OTHERS = Source("NVML, cuBLAS, cuDNN, a kernel's assert and PyTorch", "", (
-    *_texts(Fault.HARDWARE, "GPU is lost"),
-    *_texts(Fault.STALLED_GPU, "CUDA unknown error"),
-    *_texts(Fault.USER, "] Assertion `"),
-    *_texts(Fault.MEMORY, "CUDA out of memory", "CUBLAS_STATUS_ALLOC_FAILED"),
-    *_texts(Fault.UNKNOWN, "CUDNN_STATUS_EXECUTION_FAILED", "CUDA error: ", "CUDA driver error: "),
-))  # fmt: skip
-HIP = Source("hipGetErrorString in ROCm/clr, hipamd/src/hip_error.cpp", r"(?:HIP|\bhip[A-Z]).*[:'] ?", (
-    *_CUDA_AND_HIP,
-    ErrorText("driver version is insufficient for runtime version", Fault.USER, 35),
-    ErrorText("no ROCm-capable device is detected", Fault.USER, 100),
-))  # fmt: skip
-ROCR = Source("ROCr's fault handlers, core/runtime/runtime.cpp", r"by GPU node-.*", (
-    *_texts(Fault.HARDWARE, "reason :ECC", "Reason: DRAM ECC failure", "Reason: SRAM ECC failure"),
-    *_texts(Fault.STALLED_GPU, "reason :GPU Hang"),
-    *_texts(Fault.USER, "Reason: Page not present or supervisor privilege", "Reason: Write access to a read-only page"),
-    *_texts(Fault.UNKNOWN, "Reason: "),
-))  # fmt: skip
-HIP_OTHERS = Source("ROCr's hsa_status_string, a kernel's assert and PyTorch", "", (
-    *_texts(Fault.USER, "HSA_STATUS_ERROR_EXCEPTION"),  # its text speaks of hardware, but a failed assert causes it
-    *_texts(Fault.USER, "HSA_STATUS_ERROR_MEMORY_APERTURE_VIOLATION", "HSA_STATUS_ERROR_MEMORY_FAULT", "Device-side assertion `"),
-    *_texts(Fault.MEMORY, "HSA_STATUS_ERROR_OUT_OF_RESOURCES", "HIP out of memory"),
-    *_texts(Fault.UNKNOWN, "HSA_STATUS_ERROR", "HIP error: "),
-))  # fmt: skip
-NCCL = Source("ncclGetErrorString, of which RCCL has a copy", r"[NR]CCL(?: error| operation|(?=:)).*[:,] ", (
-    ErrorText("unhandled cuda error", Fault.UNKNOWN, 1),  # its "Last error" may say more
-    ErrorText("unhandled system error", Fault.SYSTEM, 2),
-    ErrorText("internal error", Fault.UNKNOWN, 3),
-    ErrorText("invalid argument", Fault.USER, 4),
-    ErrorText("invalid usage", Fault.UNKNOWN, 5),  # also if the node's network plugin does not start
-    ErrorText("remote process exited or there was a network error", Fault.LOST_PEER, 6),
-    ErrorText("timeout", Fault.TIMEOUT, 8),
-))  # fmt: skip
-PROCESS_GROUP = Source("NCCL's warnings and PyTorch's ProcessGroupNCCL", "", (
-    *_texts(Fault.USER, "Duplicate GPU detected", "Multiple Ranks are using the same GPU"),  # older and newer NCCL
-    *_texts(Fault.LOST_PEER, "ncclRemoteError"),
-    *_texts(Fault.TIMEOUT, "Watchdog caught collective operation timeout", "collective timeout or exception"),
-    *_texts(Fault.UNKNOWN, "ProcessGroupNCCL watchdog hang"),
-    *_texts(Fault.UNLISTED, "watchdog thread terminated with exception", "DistBackendError"),
-))  # fmt: skip
+CUDA = ErrorTextSource(
+    "cudaGetErrorString",
+    r"(?:CUDA|Cuda|\bcuda[A-Z ]).*[:'] ?",
+    (
+        *_CUDA_AND_HIP,
+        ErrorText("uncorrectable NVLink error detected during the execution", GpuFault.HARDWARE, 220),
+        ErrorText("Invalid access of peer GPU memory over nvlink or a hardware error", GpuFault.HARDWARE, 226),
+        ErrorText("system not yet initialized", GpuFault.HARDWARE, 802),
+        ErrorText("system has unsupported display driver / cuda driver combination", GpuFault.HARDWARE, 803),
+        ErrorText("CUDA driver is a stub library", GpuFault.USER, 34),
+        ErrorText("CUDA driver version is insufficient for CUDA runtime version", GpuFault.USER, 35),
+        ErrorText("no CUDA-capable device is detected", GpuFault.USER, 100),  # a rank that was given GPUs also asks the driver
+        ErrorText("the provided PTX was compiled with an unsupported toolchain.", GpuFault.USER, 222),
+        ErrorText("an illegal instruction was encountered", GpuFault.USER, 715),
+        ErrorText("misaligned address", GpuFault.USER, 716),
+        ErrorText("forward compatibility was attempted on non supported HW", GpuFault.USER, 804),
+        ErrorText("CUDA-capable device(s) is/are busy or unavailable", GpuFault.UNKNOWN, 46),
+    ),
+)
+CUDA_DRIVER = ErrorTextSource(
+    "cuda.h",
+    "",
+    (  # TensorFlow and JAX print these names
+        *_texts(GpuFault.HARDWARE, "CUDA_ERROR_ECC_UNCORRECTABLE", "CUDA_ERROR_NVLINK_UNCORRECTABLE", "CUDA_ERROR_CONTAINED"),
+        *_texts(GpuFault.HARDWARE, "CUDA_ERROR_SYSTEM_NOT_READY", "CUDA_ERROR_SYSTEM_DRIVER_MISMATCH"),
+        *_texts(GpuFault.STALLED_GPU, "CUDA_ERROR_LAUNCH_FAILED", "CUDA_ERROR_UNKNOWN"),
+        *_texts(GpuFault.USER, "CUDA_ERROR_ASSERT", "CUDA_ERROR_ILLEGAL_ADDRESS"),
+        *_texts(GpuFault.MEMORY, "CUDA_ERROR_OUT_OF_MEMORY"),
+    ),
+)
+CUDA_OTHERS = ErrorTextSource(
+    "NVML, cuBLAS, cuDNN, a kernel's assert and PyTorch",
+    "",
+    (
+        *_texts(GpuFault.HARDWARE, "GPU is lost"),
+        *_texts(GpuFault.STALLED_GPU, "CUDA unknown error"),
+        *_texts(GpuFault.USER, "] Assertion `"),
+        *_texts(GpuFault.MEMORY, "CUDA out of memory", "CUBLAS_STATUS_ALLOC_FAILED"),
+        *_texts(GpuFault.UNKNOWN, "CUDNN_STATUS_EXECUTION_FAILED", "CUDA error: ", "CUDA driver error: "),
+    ),
+)
+HIP = ErrorTextSource(
+    "hipGetErrorString in ROCm/clr, hipamd/src/hip_error.cpp",
+    r"(?:HIP|\bhip[A-Z]).*[:'] ?",
+    (
+        *_CUDA_AND_HIP,
+        ErrorText("driver version is insufficient for runtime version", GpuFault.USER, 35),
+        ErrorText("no ROCm-capable device is detected", GpuFault.USER, 100),
+    ),
+)
+ROCR = ErrorTextSource(
+    "ROCr's fault handlers, core/runtime/runtime.cpp",
+    r"by GPU node-.*",
+    (
+        *_texts(GpuFault.HARDWARE, "reason :ECC", "Reason: DRAM ECC failure", "Reason: SRAM ECC failure"),
+        *_texts(GpuFault.STALLED_GPU, "reason :GPU Hang"),
+        *_texts(GpuFault.USER, "Reason: Page not present or supervisor privilege", "Reason: Write access to a read-only page"),
+        *_texts(GpuFault.UNKNOWN, "Reason: "),
+    ),
+)
+HIP_OTHERS = ErrorTextSource(
+    "ROCr's hsa_status_string, a kernel's assert and PyTorch",
+    "",
+    (
+        *_texts(GpuFault.USER, "HSA_STATUS_ERROR_EXCEPTION"),  # its text speaks of hardware, but a failed assert causes it
+        *_texts(GpuFault.USER, "HSA_STATUS_ERROR_MEMORY_APERTURE_VIOLATION", "HSA_STATUS_ERROR_MEMORY_FAULT", "Device-side assertion `"),
+        *_texts(GpuFault.MEMORY, "HSA_STATUS_ERROR_OUT_OF_RESOURCES", "HIP out of memory"),
+        *_texts(GpuFault.UNKNOWN, "HSA_STATUS_ERROR", "HIP error: "),
+    ),
+)
+NCCL = ErrorTextSource(
+    "ncclGetErrorString, of which RCCL has a copy",
+    r"[NR]CCL(?: error| operation|(?=:)).*[:,] ",
+    (
+        ErrorText("unhandled cuda error", GpuFault.UNKNOWN, 1),  # its "Last error" may say more
+        ErrorText("unhandled system error", GpuFault.SYSTEM, 2),
+        ErrorText("internal error", GpuFault.UNKNOWN, 3),
+        ErrorText("invalid argument", GpuFault.USER, 4),
+        ErrorText("invalid usage", GpuFault.UNKNOWN, 5),  # also if the node's network plugin does not start
+        ErrorText("remote process exited or there was a network error", GpuFault.LOST_PEER, 6),
+        ErrorText("timeout", GpuFault.TIMEOUT, 8),
+    ),
+)
+PROCESS_GROUP = ErrorTextSource(
+    "NCCL's warnings and PyTorch's ProcessGroupNCCL",
+    "",
+    (
+        *_texts(GpuFault.USER, "Duplicate GPU detected", "Multiple Ranks are using the same GPU"),  # older and newer NCCL
+        *_texts(GpuFault.LOST_PEER, "ncclRemoteError"),
+        *_texts(GpuFault.TIMEOUT, "Watchdog caught collective operation timeout", "collective timeout or exception"),
+        *_texts(GpuFault.UNKNOWN, "ProcessGroupNCCL watchdog hang"),
+        *_texts(GpuFault.UNLISTED, "watchdog thread terminated with exception", "DistBackendError"),
+    ),
+)
 NODE_LACKS_GPUS = "The node's GPU driver fails"
-KEEPSTEP = Source("keepstep/frameworks/gpu_presence.py", "", _texts(Fault.HARDWARE, NODE_LACKS_GPUS))
+KEEPSTEP = ErrorTextSource("keepstep/frameworks/gpu_presence.py", "", _texts(GpuFault.HARDWARE, NODE_LACKS_GPUS))
 
 # Parts of the lines with which a library ends a process.
 ABORTED_BY_GLOO = "throwing an instance of 'gloo::IoException'"  # after it loses one peer, on the unfinished write to another

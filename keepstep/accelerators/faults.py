@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from keepstep.accelerators.error_texts import Fault
+from keepstep.accelerators.error_texts import GpuFault
 from keepstep.accelerators.vendors import VENDORS
 
 _SOURCES = dict.fromkeys(source for vendor in VENDORS for source in vendor.errors)
@@ -14,16 +14,16 @@ _ROWS = sorted(
 )
 
 
-class Finding(NamedTuple):
-    fault: Fault
+class GpuFaultMatch(NamedTuple):
+    fault: GpuFault
     text: str  # of the row
     line: str  # that contains it
 
 
-def find_fault(text: str) -> Finding | None:
+def find_fault(text: str) -> GpuFaultMatch | None:
     """Return the error in ``text`` that explains the others, or None if it has no known one."""
     for row, pattern in _ROWS:
         for line in text.splitlines() if row.text in text else ():
             if row.text in line and pattern.search(line):
-                return Finding(row.fault, row.text, line.strip())
+                return GpuFaultMatch(row.fault, row.text, line.strip())
     return None

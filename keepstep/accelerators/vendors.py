@@ -14,7 +14,7 @@ from keepstep.accelerators import error_texts as texts
 
 
 @dataclass(frozen=True, kw_only=True)
-class Vendor:
+class GpuVendor:
     """A row."""
 
     build: str  # the attribute of ``torch.version`` that PyTorch sets when it is built for this vendor
@@ -33,7 +33,7 @@ class Vendor:
     # Page-lock host memory, given its address and size in bytes. Raises RuntimeError. On ROCm, PyTorch maps these calls to HIP.
     lock_pages: Callable[[int, int], None] = cudart.lock_pages
     unlock_pages: Callable[[int], None] = cudart.unlock_pages
-    errors: tuple[texts.Source, ...]
+    errors: tuple[texts.ErrorTextSource, ...]
     aborts: tuple[str, ...]  # parts of the lines with which its libraries end a process
 
     # -- the node
@@ -43,7 +43,7 @@ class Vendor:
     logs_xids: bool = False  # the rules can read its errors in the kernel log
 
 
-NVIDIA = Vendor(
+NVIDIA = GpuVendor(
     build="cuda",
     visible="CUDA_VISIBLE_DEVICES",
     none_visible="",
@@ -58,7 +58,7 @@ NVIDIA = Vendor(
     driver_files=("/dev/nvidiactl", "/proc/driver/nvidia", "/dev/dxg"),  # the last one under Windows
     logs_xids=True,
 )
-AMD = Vendor(
+AMD = GpuVendor(
     build="hip",
     visible="HIP_VISIBLE_DEVICES",
     none_visible="-1",  # its runtime treats an empty value as unset
@@ -78,7 +78,7 @@ NUMBERING = {name: value for vendor in VENDORS for name, value in vendor.numberi
 VISIBILITY = tuple(name for vendor in VENDORS for name in (vendor.visible, *vendor.also_visible))
 
 
-def node_vendor() -> Vendor | None:
+def detect_vendor() -> GpuVendor | None:
     """Return the vendor whose driver this machine has. The first row wins: AMD's driver also serves the graphics of its CPUs."""
     return next((vendor for vendor in VENDORS if any(map(os.path.exists, vendor.driver_files))), None)
 
@@ -88,7 +88,7 @@ def listed_gpus(env: Mapping[str, str]) -> str:
     return next((env[name] for name, none in NO_GPUS.items() if env.get(name, none) != none), "")
 
 
-def identify_gpus(vendor: Vendor, env: Mapping[str, str]) -> tuple[str, ...]:
+def identify_gpus(vendor: GpuVendor, env: Mapping[str, str]) -> tuple[str, ...]:
     """Return the GPUs that ``env`` selects, as numbers or UUIDs. Leave out numbers that may differ from those of the vendor's probe."""
     names = [name.strip() for name in env.get(vendor.visible, "").split(",")]
     same_order = all(env.get(name) == value for name, value in vendor.numbering)

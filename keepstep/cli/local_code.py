@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from keepstep.client.errors import BadInput
-from keepstep.client.submission.bundle import pack
+from keepstep.client.submission.bundle import pack_folder
 
 if TYPE_CHECKING:
     from keepstep.schemas import Job
@@ -39,7 +39,7 @@ def _hash_current_folder(command: list[str]) -> str | None:
     if not any(os.path.isfile(word) for word in command if not os.path.isabs(word)):
         return None
     try:
-        bundle = pack(Path())
+        bundle = pack_folder(Path())
     except (BadInput, OSError):
         return None
     bundle.file.close()

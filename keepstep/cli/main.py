@@ -63,7 +63,7 @@ class ProgramCommand(TyperCommand):
         leading_arguments = len(self.params) - len(options) - 1
         words, taken = insert_separator(args, takes_value, leading_arguments)
         if taken:
-            show.remark(f"warning: KeepStep takes {', '.join(taken)} for itself. To pass options to your program, put `--` before it")
+            show.print_remark(f"warning: KeepStep takes {', '.join(taken)} for itself. To pass options to your program, put `--` before it")
         return super().parse_args(ctx, words)
 
 
@@ -148,11 +148,34 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 COMMANDS: list[Callable[..., None]] = [
-    jobs.submit, jobs.plan, jobs.ls, jobs.get, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile,
-    watch.incidents, checkpoints.checkpoints, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,
-    jobs.delete, jobs.wait, jobs.drill, top.top, live.stacks, uploads.upload, files.files, files.download,
-    accounts.login, accounts.logout, accounts.audit, reports.report,
-]  # fmt: skip
+    jobs.submit,
+    jobs.plan,
+    jobs.ls,
+    jobs.get,
+    costs.usage,
+    watch.logs,
+    watch.events,
+    metrics.metrics,
+    profiles.profile,
+    watch.incidents,
+    checkpoints.checkpoints,
+    jobs.cancel,
+    jobs.suspend,
+    jobs.resume,
+    jobs.retry,
+    jobs.delete,
+    jobs.wait,
+    jobs.drill,
+    top.top,
+    live.stacks,
+    uploads.upload,
+    files.files,
+    files.download,
+    accounts.login,
+    accounts.logout,
+    accounts.audit,
+    reports.report,
+]
 HIDDEN_ALIASES: list[Callable[..., None]] = [costs.ledger, watch.attempts, watch.ranks, nodes.nodes]  # their names in release 0.2
 SERVER_COMMANDS = ("up", "down", "api", "reconciler", "join", "head", "worker", "doctor", "record", "demo", "db")
 
@@ -212,7 +235,7 @@ def _main(
 
 def main() -> None:
     """Run the command line and exit with its code."""
-    terminal.guard()
+    terminal.guard_streams()
     atexit.register(gc.freeze)  # or Python would scan all modules for garbage when it exits
     as_json = "--json" in takewhile(lambda word: word != "--", sys.argv)
     try:
@@ -229,10 +252,10 @@ def main() -> None:
 
 def _fail(error: ClientError, as_json: bool) -> None:
     if as_json:
-        show.as_json(error.problem, sys.stderr)
+        show.print_json(error.problem, sys.stderr)
     else:
         for line in error.lines:
-            show.remark(f"error: {line}")
+            show.print_remark(f"error: {line}")
     sys.exit(show.TIMED_OUT if isinstance(error, StillRunning) else show.BAD_INPUT)
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import yaml
 
 from keepstep.client.errors import BadInput
-from keepstep.client.submission.yaml_text import Loader, explain
+from keepstep.client.submission.yaml_text import RestrictedYamlLoader, explain_yaml_error
 from keepstep.common.validation.duplicate_keys import TWICE
 from keepstep.common.validation.env_expansion import escape_dollars
 
@@ -34,21 +34,21 @@ TEXT_FIELDS: dict[str, type] = {
 QUOTED = re.compile(r"""(["']).*\1""", re.DOTALL)
 
 
-class _TextLoader(Loader):
+class _TextLoader(RestrictedYamlLoader):
     """Loads every scalar except null as text."""
 
 
 _TextLoader.yaml_implicit_resolvers = {"n": [("tag:yaml.org,2002:null", re.compile("null$"))]}
 
 
-def read(settings: Iterable[str]) -> dict[str, Any]:
+def parse_changes(settings: Iterable[str]) -> dict[str, Any]:
     """Return the new values by dotted name. Raises BadInput with one line for each bad setting."""
     changes: dict[str, Any] = {}
     problems: list[str] = []
     for setting in settings:
         name, equals, text = setting.partition("=")
         try:
-            value = _value(name, text) if equals else _from_environment(name)
+            value = _parse_value(name, text) if equals else _from_environment(name)
         except ValueError as error:
             problems.append(f"{name or '--set'}: {error}")
             continue
@@ -79,7 +79,7 @@ def _find_text_type(name: str) -> type | None:
     return TEXT_FIELDS.get(name)
 
 
-def _value(name: str, text: str) -> Any:
+def _parse_value(name: str, text: str) -> Any:
     if not name:
         raise ValueError(FORM)
     kind = _find_text_type(name)
@@ -88,11 +88,11 @@ def _value(name: str, text: str) -> Any:
     if kind is str and text != "null" and not QUOTED.fullmatch(text):
         return text
     try:
-        value = yaml.load(text, Loader if kind is None else _TextLoader)
+        value = yaml.load(text, RestrictedYamlLoader if kind is None else _TextLoader)
     except yaml.YAMLError as error:
         if kind is str:
             return text
-        raise ValueError(f"is not valid YAML; quote text that has special characters ({explain(error)})") from None
+        raise ValueError(f"is not valid YAML; quote text that has special characters ({explain_yaml_error(error)})") from None
     if isinstance(value, str) and kind is None and NUMBER.fullmatch(value):
         number = float(value)
         return int(number) if number.is_integer() else number

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal, Protocol, TypedDict
 
 from keepstep.checkpoint import load
 from keepstep.client.errors import BadInput, ServerDown
-from keepstep.snapshot.checkpoints.export import scratch_beside, target_of
+from keepstep.snapshot.checkpoints.export import make_scratch_folder, resolve_export_path
 from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning
 from keepstep.state.tree import StateError
 
@@ -30,7 +30,7 @@ class CheckpointClient(Protocol):
 
 
 @dataclass(frozen=True)
-class Choice:
+class ExportOptions:
     """What to export, and how. See ``keepstep.load`` and ``Checkpoint.export``."""
 
     part: str
@@ -39,7 +39,7 @@ class Choice:
     rank: int | None
 
 
-class Export(TypedDict):
+class ExportResult(TypedDict):
     """The result of an export. ``stage`` is one of ``stages``."""
 
     path: str
@@ -50,10 +50,12 @@ class Export(TypedDict):
     warnings: list[str]
 
 
-def export_job(client: CheckpointClient, job: str, step: int | Literal["latest"] | None, output: Path, choice: Choice) -> Export:
+def export_job(
+    client: CheckpointClient, job: str, step: int | Literal["latest"] | None, output: Path, choice: ExportOptions
+) -> ExportResult:
     """Download a job's checkpoint next to ``output``, export from it, and delete it. Raises BadInput and the errors of the client."""
     with _as_bad_input():
-        target = target_of(output, choice.part, choice.format)
+        target = resolve_export_path(output, choice.part, choice.format)
     job, notes = client.get(job)["id"], []  # a name may soon mean another job
     if step is None or step == "latest":
         listed = client.checkpoints(job)
@@ -63,7 +65,7 @@ def export_job(client: CheckpointClient, job: str, step: int | Literal["latest"]
             raise BadInput(f"job {job} has no checkpoint that is intact and free of NaN; run `keepstep checkpoints {job}` to list them")
         if step != listed[0]["step"]:
             notes.append(f"step {listed[0]['step']} is damaged or ruined by NaN, so you get step {step}")
-    with scratch_beside(target) as scratch:
+    with make_scratch_folder(target) as scratch:
         try:
             tar = client.download_checkpoint(job, step, scratch)
         except ServerDown as error:  # the server breaks off at a damaged file
@@ -73,7 +75,7 @@ def export_job(client: CheckpointClient, job: str, step: int | Literal["latest"]
     return done | {"warnings": notes + done["warnings"]}
 
 
-def export_file(checkpoint: Path, output: Path, choice: Choice) -> Export:
+def export_file(checkpoint: Path, output: Path, choice: ExportOptions) -> ExportResult:
     """Export from a tar or a folder. Raises BadInput, OSError."""
     with _as_bad_input(), warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", CheckpointWarning)
@@ -81,7 +83,7 @@ def export_file(checkpoint: Path, output: Path, choice: Choice) -> Export:
         path = loaded.export(output, choice.part, choice.format)
     size = sum(file.stat().st_size for file in (path.iterdir() if path.is_dir() else [path]))
     notes = [str(warning.message) for warning in caught if warning.category is CheckpointWarning]
-    return Export(path=str(path), bytes=size, step=loaded.step, stage=loaded.stage, stages=loaded.stages, warnings=notes)
+    return ExportResult(path=str(path), bytes=size, step=loaded.step, stage=loaded.stage, stages=loaded.stages, warnings=notes)
 
 
 @contextmanager

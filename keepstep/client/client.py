@@ -16,18 +16,18 @@ from typing import IO, TYPE_CHECKING, Any, Literal, cast
 from urllib.parse import quote
 
 from keepstep.client.errors import ApiError, BadInput, ServerDown, StillRunning
-from keepstep.client.execs import Exec
-from keepstep.client.resources.accounts import PeopleClient
+from keepstep.client.execs import ExecHandle
+from keepstep.client.resources.accounts import AccountClient
 from keepstep.client.resources.base import PAGE
 from keepstep.client.resources.nodes import NodeClient
-from keepstep.client.resources.receivers import TargetClient
+from keepstep.client.resources.receivers import ReceiverClient
 from keepstep.client.resources.uploads import UploadClient
 from keepstep.client.transport import StreamEvent
 
 if TYPE_CHECKING:
-    from keepstep.client.checkpoint_export import Export
-    from keepstep.client.submission.file_selection import Survey
-    from keepstep.client.submission.job_file import JobFile
+    from keepstep.client.checkpoint_export import ExportResult
+    from keepstep.client.submission.file_selection import FolderSurvey
+    from keepstep.client.submission.job_file import LoadedJobSpec
     from keepstep.schemas import (
         Attempt,
         Checkpoint,
@@ -55,7 +55,7 @@ RECONNECT_S = 1.0
 CheckpointStep = int | Literal["latest"]  # the latest is the newest intact one
 
 
-class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
+class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     """Talks to a KeepStep server.
 
     ``Client()`` takes the server that KEEPSTEP_SERVER and KEEPSTEP_TOKEN name, else the one that runs on this machine.
@@ -74,27 +74,27 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
 
     # New jobs
 
-    def submit(self, job: Mapping[str, Any] | Path | str | JobFile) -> Job:
+    def submit(self, job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> Job:
         """Submit a job and return it; it starts when there is room.
 
         ``job``: the job spec as a dictionary, or the path of a job file. The folder ``working_dir`` is packed and uploaded. It is relative
         to the file, else to the current folder. A null in ``env`` or ``secrets`` takes its value from the environment. Raises BadInput for
         a file or folder that cannot be used, ApiError ``invalid_input`` with one entry of ``errors`` for each bad field.
         """
-        return cast("Job", self._post_job("/jobs", _read(job), key=uuid.uuid4().hex))
+        return cast("Job", self._post_job("/jobs", _read_job(job), key=uuid.uuid4().hex))
 
-    def plan(self, job: Mapping[str, Any] | Path | str | JobFile) -> Plan:
+    def plan(self, job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> Plan:
         """Check a job and its code, and return where it would run now, or why it would wait. The server stores nothing. As ``submit``."""
-        return cast("Plan", self._post_job("/jobs/plan", _read(job), key=None))
+        return cast("Plan", self._post_job("/jobs/plan", _read_job(job), key=None))
 
-    def _post_job(self, path: str, job: JobFile, key: str | None) -> Any:
+    def _post_job(self, path: str, job: LoadedJobSpec, key: str | None) -> Any:
         """Post a job spec, together with its code unless the server has that."""
         if job.upload is None:
             return self._server.post(path, job.spec, key, idempotent=True)
-        from keepstep.client.submission.bundle import packed
+        from keepstep.client.submission.bundle import pack_survey
 
         spec = job.spec | {"left_out": job.upload.rules()}
-        bundle = packed(job.upload)
+        bundle = pack_survey(job.upload)
         with bundle.file:
             if self._server.has_bundle(bundle.sha256):
                 return self._server.post(path, spec | {"bundle": bundle.sha256}, key, idempotent=True)
@@ -107,7 +107,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         step: CheckpointStep | None = None,
         changes: Mapping[str, Any] | None = None,
         command: Sequence[str] | None = None,
-        working_dir: Path | str | Survey | None = None,
+        working_dir: Path | str | FolderSurvey | None = None,
     ) -> Job:
         """Run an ended job again, as a new job that starts from its newest checkpoint. While that one is active, the same call returns it.
 
@@ -121,18 +121,18 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         if isinstance(working_dir, Path | str):
             from keepstep.client.submission import job_file
 
-            working_dir = job_file.look(working_dir)
+            working_dir = job_file.survey_working_dir(working_dir)
         if working_dir is not None:
             changed |= self._upload_code(working_dir)
         asked = {"step": step, "set": changed, "command": None if command is None else [*command]}
         body = {name: value for name, value in asked.items() if value is not None}
-        return cast("Job", self._server.post(_path(job, "retry"), body, key=uuid.uuid4().hex))
+        return cast("Job", self._server.post(_job_path(job, "retry"), body, key=uuid.uuid4().hex))
 
-    def _upload_code(self, code: Survey) -> dict[str, Any]:
+    def _upload_code(self, code: FolderSurvey) -> dict[str, Any]:
         """Upload code unless the server has it. Return the fields of a job spec that name it."""
-        from keepstep.client.submission.bundle import packed
+        from keepstep.client.submission.bundle import pack_survey
 
-        bundle = packed(code)
+        bundle = pack_survey(code)
         with bundle.file:
             if not self._server.has_bundle(bundle.sha256):
                 self._server.upload(bundle.sha256, bundle.file)
@@ -158,7 +158,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
 
     def get(self, job: str) -> Job:
         """Return a job."""
-        return cast("Job", self._server.get(_path(job)))
+        return cast("Job", self._server.get(_job_path(job)))
 
     def attempts(self, job: str) -> Sequence[Attempt]:
         """Return the placements of a job, in order."""
@@ -174,14 +174,14 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
 
     def incident(self, job: str, attempt: int, generation: int) -> IncidentCost:
         """Return the incident in which this generation failed, with its cost."""
-        return cast("IncidentCost", self._server.get(f"{_path(job, 'incidents')}/{attempt:d}/{generation:d}"))
+        return cast("IncidentCost", self._server.get(f"{_job_path(job, 'incidents')}/{attempt:d}/{generation:d}"))
 
     def events(self, job: str) -> Sequence[Event]:
         """Return the history of a job, oldest first."""
         return self._all(job, "events")
 
     def _all(self, job: str, what: str) -> Sequence[Any]:
-        return [*self._server.every(_path(job, what), limit=PAGE)]
+        return [*self._server.every(_job_path(job, what), limit=PAGE)]
 
     # Metrics
 
@@ -189,11 +189,11 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         self, job: str, names: Sequence[str] = (), from_step: int = 0, points: int | None = None, to_step: int | None = None
     ) -> Sequence[Metric]:
         """Return one curve per metric, over all restarts. Steps are merged into at most ``points`` (default 500) with mean, min and max."""
-        return [*self._server.every(_path(job, "metrics"), names=names, from_step=from_step, to_step=to_step, points=points)]
+        return [*self._server.every(_job_path(job, "metrics"), names=names, from_step=from_step, to_step=to_step, points=points)]
 
     def metric_values(self, job: str, names: Sequence[str] = (), from_step: int = 0) -> Iterator[Metric]:
         """Yield every stored value. A metric may come in several pieces, oldest first."""
-        return self._server.every(_path(self.get(job)["id"], "metrics", "values"), names=names, from_step=from_step)
+        return self._server.every(_job_path(self.get(job)["id"], "metrics", "values"), names=names, from_step=from_step)
 
     # Logs
 
@@ -212,15 +212,17 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         self, job: str, rank: int | None = None, generation: int | None = None, tail: int | None = None, timestamps: bool = False
     ) -> Iterator[str]:
         """Yield the text of ``logs`` piece by piece, for logs that do not fit into memory."""
-        yield from self._server.stream_text(_path(job, "logs"), rank=rank, generation=generation, tail=tail, timestamps=timestamps)
+        yield from self._server.stream_text(_job_path(job, "logs"), rank=rank, generation=generation, tail=tail, timestamps=timestamps)
 
     def preparation_log(self, job: str) -> str:
         """Return what the nodes logged while they prepared the job, such as the output of uv."""
-        return "".join(self._server.stream_text(_path(job, "logs") + "/preparation"))
+        return "".join(self._server.stream_text(_job_path(job, "logs") + "/preparation"))
 
     def search_logs(self, job: str, text: str, rank: int | None = None, generation: int | None = None, limit: int = 100) -> LogSearch:
         """Return the newest log lines that contain ``text``, ignoring case. ``limit``: at most 1,000."""
-        return cast("LogSearch", self._server.get(_path(job, "logs", "search"), text=text, rank=rank, generation=generation, limit=limit))
+        return cast(
+            "LogSearch", self._server.get(_job_path(job, "logs", "search"), text=text, rank=rank, generation=generation, limit=limit)
+        )
 
     def follow_logs(
         self,
@@ -243,7 +245,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         return self._follow(job, "events", on_outage)
 
     def _follow(self, job: str | Job, what: str, on_outage: Callable[[ServerDown], None] | None, **wanted: Any) -> Iterator[StreamEvent]:
-        path = _path(self._known(job)["id"], what)  # a name may mean another job after a while
+        path = _job_path(self._known(job)["id"], what)  # a name may mean another job after a while
         since: str | None = None
         away = False
         while True:
@@ -309,41 +311,41 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
 
     def change(self, job: str, changes: Mapping[str, Any]) -> Job:
         """Change budgets, priority or secrets of an active job or sweep, such as ``{"priority": 70, "secrets.HF_TOKEN": token}``."""
-        return cast("Job", self._server.post(_path(job), {"set": dict(changes)}, idempotent=True))
+        return cast("Job", self._server.post(_job_path(job), {"set": dict(changes)}, idempotent=True))
 
     def set_max_cost(self, job: str, amount: float | None) -> Job:
         """Change the cost limit of a job or a sweep; None removes it. If the old limit has suspended the job, it resumes."""
-        return cast("Job", self._server.post(_path(job), {"max_cost": amount}))
+        return cast("Job", self._server.post(_job_path(job), {"max_cost": amount}))
 
     def make_preemptible(self, job: str) -> Job:
         """Let KeepStep stop a job or a sweep for other jobs, so that it may borrow GPUs. You cannot undo this."""
-        return cast("Job", self._server.post(_path(job), {"preemptible": True}, idempotent=True))
+        return cast("Job", self._server.post(_job_path(job), {"preemptible": True}, idempotent=True))
 
     def _ask(self, job: str, verb: str, body: dict[str, Any] | None = None) -> Job:
-        return cast("Job", self._server.post(_path(job, verb), body, idempotent=True))
+        return cast("Job", self._server.post(_job_path(job, verb), body, idempotent=True))
 
     def delete(self, job_id: str) -> None:
         """Delete an ended job by its id, with its checkpoints, logs and history. It cannot be undone."""
-        self._server.delete(_path(job_id))
+        self._server.delete(_job_path(job_id))
 
     def drill(self, job: str, fault: str, rank: int = 0) -> Drill:
         """Inject a real fault into a running job, to see it recover.
 
         ``fault``: kill, stop, hang, oom, exit, agent or corrupt_checkpoint. ``rank``: the rank to hit.
         """
-        return cast("Drill", self._server.post(_path(job, "drills"), {"fault": fault, "rank": rank}))
+        return cast("Drill", self._server.post(_job_path(job, "drills"), {"fault": fault, "rank": rank}))
 
     # Inside a running job
 
     def stacks(self, job: str) -> Sequence[Stack]:
         """Return what the ranks do now. Ranks with equal stacks share one item."""
-        return [*self._server.every(_path(job, "stacks"))]
+        return [*self._server.every(_job_path(job, "stacks"))]
 
-    def exec(self, job: str, command: Sequence[str] = (), rank: int = 0, terminal: Mapping[str, Any] | None = None) -> Exec:
+    def exec(self, job: str, command: Sequence[str] = (), rank: int = 0, terminal: Mapping[str, Any] | None = None) -> ExecHandle:
         """Return a command to run beside a rank, in a ``with`` block. ``command``: empty for a shell. ``terminal``: rows and columns."""
         server = self._server
-        opened = server.post(_path(job, "execs"), {"rank": rank, "command": [*command], "terminal": terminal and dict(terminal)})
-        return Exec(server, _path(opened["job_id"], "execs", opened["id"]))
+        opened = server.post(_job_path(job, "execs"), {"rank": rank, "command": [*command], "terminal": terminal and dict(terminal)})
+        return ExecHandle(server, _job_path(opened["job_id"], "execs", opened["id"]))
 
     # Checkpoints
 
@@ -364,7 +366,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         return self._checkpoint(job, step, "unpin")
 
     def _checkpoint(self, job: str, step: CheckpointStep, verb: str) -> Checkpoint:
-        return cast("Checkpoint", self._server.post(_path(job, "checkpoints", str(step), verb), timeout=None))
+        return cast("Checkpoint", self._server.post(_job_path(job, "checkpoints", str(step), verb), timeout=None))
 
     def download_checkpoint(self, job: str, step: CheckpointStep, target: Path | str | None = None) -> Path:
         """Download a checkpoint, a tar of its safetensors files and manifest, and return the file.
@@ -373,9 +375,9 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         and leaves no file, if one is damaged.
         """
         if step == "latest":
-            step = self._server.get(_path(job, "checkpoints", step))["step"]
+            step = self._server.get(_job_path(job, "checkpoints", step))["step"]
         name = f"{job.replace('/', '_')}-step-{step}.tar"
-        return self._download(_path(job, "checkpoints", str(step), "download"), name, target)
+        return self._download(_job_path(job, "checkpoints", str(step), "download"), name, target)
 
     def _download(self, path: str, name: str, target: Path | str | None) -> Path:
         file = Path(target or name)
@@ -393,7 +395,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
 
     def read_checkpoint(self, job: str, step: CheckpointStep, into: IO[bytes]) -> None:
         """Write what ``download_checkpoint`` downloads into an open file."""
-        self._server.download(_path(job, "checkpoints", str(step), "download"), into)
+        self._server.download(_job_path(job, "checkpoints", str(step), "download"), into)
 
     def export_checkpoint(
         self,
@@ -405,23 +407,23 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         format: str = "safetensors",
         stage: int | None = None,
         rank: int | None = None,
-    ) -> Export:
+    ) -> ExportResult:
         """Write one part of a checkpoint as "safetensors", "dcp" or "peft". Return the path, the step and any warnings.
 
         ``step``: None means the newest that is neither damaged nor ruined by NaN. ``stage``, ``rank``: as in ``keepstep.load``. For a
         while, the folder of ``target`` needs room for the whole checkpoint. Raises BadInput.
         """
-        from keepstep.client.checkpoint_export import Choice, export_job
+        from keepstep.client.checkpoint_export import ExportOptions, export_job
 
-        return export_job(self, job, step, Path(target), Choice(part, format, stage, rank))
+        return export_job(self, job, step, Path(target), ExportOptions(part, format, stage, rank))
 
     # Sweeps and studies
 
-    def study(self, jobs: Sequence[Mapping[str, Any] | Path | str], kind: str, **options: Any) -> JobFile:
+    def study(self, jobs: Sequence[Mapping[str, Any] | Path | str], kind: str, **options: Any) -> LoadedJobSpec:
         """Return a study as a job that you can ``plan`` and ``submit``. ``options``: more fields of the spec's section ``study``.
 
         Only the kind "compare" takes several jobs. It uploads the code of all but the first now. Raises BadInput."""
-        first, *others = _read_rivals(jobs) if len(jobs) > 1 else map(_read, jobs)
+        first, *others = _read_compared_jobs(jobs) if len(jobs) > 1 else map(_read_job, jobs)
         specs, secrets = [], dict(first.spec.get("secrets") or {})
         for other in others:
             specs.append(spec := dict(other.spec))
@@ -435,17 +437,17 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
 
     def report(self, job: str, limit: int | None = None) -> Report:
         """Return what a sweep or a study has found so far. ``limit``: the most members of a sweep, by default 100."""
-        return cast("Report", self._server.get(_path(job, "report"), limit=limit))
+        return cast("Report", self._server.get(_job_path(job, "report"), limit=limit))
 
     def download_report(self, job: str, target: Path | str | None = None) -> Path:
         """Write the report as one HTML page that needs no server, and return the file. ``target``: a file or a folder."""
-        return self._download(_path(job, "report", "html"), f"{job.replace('/', '_')}.html", target)
+        return self._download(_job_path(job, "report", "html"), f"{job.replace('/', '_')}.html", target)
 
     # Costs
 
     def ledger(self, job: str) -> Ledger:
         """Return where a job's time and money went."""
-        return cast("Ledger", self._server.get(_path(job, "ledger")))
+        return cast("Ledger", self._server.get(_job_path(job, "ledger")))
 
     def usage(self, group_by: str = "job", since: str | None = None, until: str | None = None, limit: int = PAGE) -> UsageReport:
         """Sum up all jobs by "job", "project", "user", "day" or "label:NAME", and return up to ``limit`` groups. ``since``, ``until``
@@ -461,28 +463,28 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
 
     def files(self, job: str, path: str = "") -> Sequence[File]:
         """Return a job's outputs and the files that it has saved, sorted by path. ``path``: only this file or folder."""
-        return [*self._server.every(_path(job, "files"), path=path, limit=5000)]
+        return [*self._server.every(_job_path(job, "files"), path=path, limit=5000)]
 
     def download(
         self, job: str, what: str | None, folder: Path | str, progress: Callable[[int, int], object] = lambda done, total: None
     ) -> dict[Path, File]:
         """Download and verify files into ``folder``, and return them by their new path. ``what``: the name of an output, a path from
         ``files``, or None for all outputs. Call it again to continue after an interruption. ``progress`` gets bytes."""
-        from keepstep.client.transfer.download import Download, choose
+        from keepstep.client.transfer.download import FileDownloader, choose_files
 
         found = self.get(job)
-        chosen = choose(found["id"], what, [*found["spec"].get("outputs", ())], lambda top: self.files(found["id"], top))
+        chosen = choose_files(found["id"], what, [*found["spec"].get("outputs", ())], lambda top: self.files(found["id"], top))
         total = sum(file["bytes"] for file in chosen.values())
         folder = Path(folder)
         top = folder.parent if folder.name == found["id"] else folder  # the job knows the default name
-        download = Download(lambda: self._server, _path(found["id"], "files"), lambda done: progress(done, total), top)
+        download = FileDownloader(lambda: self._server, _job_path(found["id"], "files"), lambda done: progress(done, total), top)
         return {Path(folder, path): download.fetch(file, Path(folder, path)) for path, file in chosen.items()}
 
     # Profiles
 
     def profile(self, job: str, rank: int = 0) -> Profile:
         """Start a trace of the next five steps of one rank."""
-        return cast("Profile", self._server.post(_path(job, "profiles"), {"rank": rank}))
+        return cast("Profile", self._server.post(_job_path(job, "profiles"), {"rank": rank}))
 
     def profiles(self, job: str) -> Sequence[Profile]:
         """Return the profiles of a job, newest first."""
@@ -490,33 +492,33 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
 
     def wait_for_profile(self, job: str, profile_id: str) -> Profile:
         """Return a profile once it is READY or FAILED."""
-        while (found := self._server.get(_path(job, "profiles", quote(profile_id, safe=""))))["state"] == "RUNNING":
+        while (found := self._server.get(_job_path(job, "profiles", quote(profile_id, safe=""))))["state"] == "RUNNING":
             time.sleep(POLL_S)
         return cast("Profile", found)
 
     def download_profile(self, job: str, profile_id: str, target: Path | str | None = None) -> Path:
         """Wait for a trace, download it, and return the file. ``target``: a file or a folder; None: the current folder."""
         found = self.wait_for_profile(job, profile_id)
-        return self._download(_path(job, "profiles", found["id"], "download"), Path(found["file"] or "trace").name, target)
+        return self._download(_job_path(job, "profiles", found["id"], "download"), Path(found["file"] or "trace").name, target)
 
 
-def _read(job: Mapping[str, Any] | Path | str | JobFile) -> JobFile:
+def _read_job(job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> LoadedJobSpec:
     from keepstep.client.submission import job_file
 
-    return job if isinstance(job, job_file.JobFile) else job_file.read(job)
+    return job if isinstance(job, job_file.LoadedJobSpec) else job_file.read_job_file(job)
 
 
-def _read_rivals(jobs: Sequence[Mapping[str, Any] | Path | str]) -> list[JobFile]:
+def _read_compared_jobs(jobs: Sequence[Mapping[str, Any] | Path | str]) -> list[LoadedJobSpec]:
     """Read the jobs of a comparison. Name unnamed ones after their files or folders, because they often share one script."""
     paths = {number: Path(os.path.abspath(job)) for number, job in enumerate(jobs) if isinstance(job, Path | str)}
     stems_differ = len({path.stem for path in paths.values()}) == len(paths)
-    rivals = [_read(job) for job in jobs]
+    rivals = [_read_job(job) for job in jobs]
     for number, path in paths.items():
         rivals[number].spec.setdefault("name", path.stem if stems_differ else path.parent.name)
     return rivals
 
 
-def _path(job: str, *rest: str) -> str:
+def _job_path(job: str, *rest: str) -> str:
     """Return the URL path of a job, with special characters escaped. Raises ApiError for "", "." and "..", which no job can be called."""
     if job in ("", ".", ".."):
         detail = f"no job has the id or name {job!r}; `keepstep ls` lists them"

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import platformdirs
 
 from keepstep.client.errors import ServerDown, SettingsError
-from keepstep.protocol.node_files import write_whole
+from keepstep.protocol.node_files import write_atomically
 from keepstep.system.process_stat import read_process_stat
 
 TOKEN_FILE = "token"
@@ -43,12 +43,12 @@ class ServerRecord:
     def lives(self) -> bool:
         """Whether the process that wrote the record still runs."""
         try:
-            return started_at(self.pid) == self.started_at
+            return process_start_time(self.pid) == self.started_at
         except OSError:
             return False
 
 
-def started_at(pid: int) -> float:
+def process_start_time(pid: int) -> float:
     """Seconds from the start of the machine to that of a process. Raises OSError if the process is gone."""
     return read_process_stat(pid).started_at
 
@@ -59,7 +59,7 @@ def state_folder(chosen: Path | str | None = None) -> Path:
     return Path(folder).expanduser().absolute()
 
 
-def stored_token(folder: Path) -> str | None:
+def read_stored_token(folder: Path) -> str | None:
     """Return the token in a state folder. None if there is none yet."""
     try:
         return (folder / TOKEN_FILE).read_text().strip() or None
@@ -67,7 +67,7 @@ def stored_token(folder: Path) -> str | None:
         return None
 
 
-def record(folder: Path, name: str = "server") -> ServerRecord | None:
+def read_server_record(folder: Path, name: str = "server") -> ServerRecord | None:
     """Return the record of the server that runs, or of the last one that did not end cleanly. None if there is none."""
     try:
         values = json.loads((folder / f"{name}.json").read_text())
@@ -81,7 +81,7 @@ def record(folder: Path, name: str = "server") -> ServerRecord | None:
         return None
 
 
-class Found(NamedTuple):
+class ServerAddress(NamedTuple):
     """``certificate``: path of the only one to trust; empty: trust the usual authorities."""
 
     address: str
@@ -95,33 +95,33 @@ def store_login(folder: Path, address: str, token: str, certificate: str = "") -
     if certificate:
         login["certificate"] = certificate
     draft = folder / f"{LOGIN_FILE}.{uuid.uuid4().hex}"
-    write_whole(folder / LOGIN_FILE, json.dumps(login).encode(), draft=draft, mode=0o600)
+    write_atomically(folder / LOGIN_FILE, json.dumps(login).encode(), draft=draft, mode=0o600)
 
 
-def _stored_login(folder: Path) -> Found | None:
+def _stored_login(folder: Path) -> ServerAddress | None:
     try:
         values = json.loads((folder / LOGIN_FILE).read_text())
-        return Found(str(values["address"]), str(values["token"]), str(values.get("certificate", "")))
+        return ServerAddress(str(values["address"]), str(values["token"]), str(values.get("certificate", "")))
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (ValueError, KeyError, TypeError) as error:
         raise SettingsError(f"{folder / LOGIN_FILE} cannot be read; run `keepstep login` again, or `keepstep logout`") from error
 
 
-def find(state_dir: Path | str | None = None, address: str | None = None, token: str | None = None) -> Found:
+def find_server(state_dir: Path | str | None = None, address: str | None = None, token: str | None = None) -> ServerAddress:
     """Return the given server and token, else KEEPSTEP_SERVER and KEEPSTEP_TOKEN, else the state folder's login, else its own server.
 
     Raises ServerDown, SettingsError.
     """
     folder = state_folder(state_dir)
     address, token = (address or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/"), token or os.environ.get("KEEPSTEP_TOKEN")
-    wanted = _place(address) if address else None
+    wanted = _normalize_address(address) if address else None
     if address and token:
-        return Found(address, token, find_certificate(folder, address))
-    if (login := _stored_login(folder)) is not None and wanted in (None, _place(login.address)):
-        return Found(login.address, token or login.token, find_certificate(folder, login.address))
-    known = record(folder)
-    if wanted and not _is_own(wanted, known):
+        return ServerAddress(address, token, find_certificate(folder, address))
+    if (login := _stored_login(folder)) is not None and wanted in (None, _normalize_address(login.address)):
+        return ServerAddress(login.address, token or login.token, find_certificate(folder, login.address))
+    known = read_server_record(folder)
+    if wanted and not _is_own_server(wanted, known):
         raise SettingsError(
             f"KEEPSTEP_TOKEN: is not set; set it to the token of the server at {address}. The token in {folder} is for another server, "
             "so it is not sent there"
@@ -131,30 +131,30 @@ def find(state_dir: Path | str | None = None, address: str | None = None, token:
         raise ServerDown("this machine is a node, and has no login for its server", remedy=remedy)
     if known is None or not known.lives:
         raise ServerDown(f"no server runs on the state folder {folder}")
-    token = token or known.token or stored_token(folder)
+    token = token or known.token or read_stored_token(folder)
     if not token:
         raise SettingsError(f"no token: {folder} holds none and KEEPSTEP_TOKEN is not set")
-    return Found(
+    return ServerAddress(
         known.address, token, known.certificate
     )  # not KEEPSTEP_SERVER: at another name of this machine, another program may listen
 
 
 def find_certificate(folder: Path, address: str) -> str:
     """Return the path of the certificate that the state folder's own server or its login has for ``address``; empty: none."""
-    for read in (record, _stored_login):
+    for read in (read_server_record, _stored_login):
         with suppress(OSError, SettingsError):  # a client that has an address and a token needs no state folder
             known = read(folder)
-            if known and known.certificate and _place(known.address) == _place(address):
+            if known and known.certificate and _normalize_address(known.address) == _normalize_address(address):
                 return known.certificate
     return ""
 
 
-def _is_own(place: tuple[str, str, int], known: ServerRecord | None) -> bool:
+def _is_own_server(place: tuple[str, str, int], known: ServerRecord | None) -> bool:
     """Whether the server of a state folder listens there. Without a record it may be restarting, at any address of this machine."""
-    return place == _place(known.address) if known else place[1] == THIS_MACHINE
+    return place == _normalize_address(known.address) if known else place[1] == THIS_MACHINE
 
 
-def _place(address: str) -> tuple[str, str, int]:
+def _normalize_address(address: str) -> tuple[str, str, int]:
     """Return (scheme, host, port), with one host for all names of this machine. Raises SettingsError."""
     try:
         url = urlsplit(address)

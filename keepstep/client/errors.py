@@ -27,9 +27,13 @@ class ClientError(Exception):
     def problem(self) -> Problem:
         """The error as the REST API answers it: ``status``, ``code``, ``detail``, and ``errors`` with one entry for each bad field."""
         return {
-            "type": "about:blank", "title": self._TITLE, "status": self._STATUS, "code": self._CODE, "detail": "; ".join(self.lines),
+            "type": "about:blank",
+            "title": self._TITLE,
+            "status": self._STATUS,
+            "code": self._CODE,
+            "detail": "; ".join(self.lines),
             "errors": [_field(line) for line in self.lines] if self._STATUS == 422 else [],
-        }  # fmt: skip
+        }
 
 
 def _field(line: str) -> FieldProblem:

@@ -17,19 +17,19 @@ from keepstep.client.errors import ClientError, ServerDown
 from keepstep.common.validation.limits import EXEC_LEASE_S
 
 if TYPE_CHECKING:
-    from keepstep.client.transport import Transport
+    from keepstep.client.transport import HttpTransport
     from keepstep.schemas import ExecOutput
 
 CHUNK = 32 * 1024
 RETRY_S = 0.5
 
 
-class Exec:
+class ExecHandle:
     """A command in a job. Use it in a ``with`` block: it runs from the start of the block, and is killed at the end.
 
     One thread may write while another reads. ``interrupt`` and ``resize`` also work in signal handlers."""
 
-    def __init__(self, server: Transport, path: str) -> None:
+    def __init__(self, server: HttpTransport, path: str) -> None:
         self._server, self._path = server, path
         self._sent = 0
         self._controls = queue.SimpleQueue[dict[str, Any] | None]()
@@ -46,7 +46,7 @@ class Exec:
     def output(self) -> Iterator[ExecOutput]:
         """Yield the output piece by piece. The last piece has the exit code."""
         for number in itertools.count():
-            piece: ExecOutput = _patiently(self._server.get, f"{self._path}/output", number=number)
+            piece: ExecOutput = _retry_during_outage(self._server.get, f"{self._path}/output", number=number)
             if piece["stdout"] or piece["stderr"] or piece["exit_code"] is not None:
                 yield piece
             if piece["exit_code"] is not None:
@@ -69,7 +69,7 @@ class Exec:
         self._controls.put({"terminal": {"rows": rows, "columns": columns}})
 
     def _send(self, body: dict[str, Any]) -> int:
-        return int(_patiently(self._server.post, f"{self._path}/input", body)["accepted"])
+        return int(_retry_during_outage(self._server.post, f"{self._path}/input", body)["accepted"])
 
     def _stay_in_touch(self) -> None:
         """Send signals, and keep the command alive while its output is not read."""
@@ -84,7 +84,7 @@ class Exec:
                 self._send(body)
 
 
-def _patiently(call: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+def _retry_during_outage(call: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
     """Repeat a call while the server is away, as long as the command can still run."""
     deadline = time.monotonic() + EXEC_LEASE_S
     while True:

@@ -40,7 +40,7 @@ class StreamEvent:
     id: str
 
 
-def trusted(address: str, certificate: str = "") -> ssl.SSLContext:
+def build_ssl_context(address: str, certificate: str = "") -> ssl.SSLContext:
     """Return whom to trust at ``address``. ``certificate``: the server's own, whatever its names. Raises OSError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # it trusts no one yet
     if certificate:
@@ -53,26 +53,26 @@ def trusted(address: str, certificate: str = "") -> ssl.SSLContext:
     return context if address.startswith("http:") and urlsplit(address).hostname in LOOPBACK else httpx.create_ssl_context()
 
 
-class Transport:
+class HttpTransport:
     """Talks to one server. Raises SettingsError when proxy or certificates of the environment cannot be used, ServerDown when nothing
     answers, or it cannot now (503), ApiError when it refuses."""
 
     def __init__(self, address: str, token: str, certificate: str = "", reason: str = "") -> None:
         self.address = address
         local = bool(certificate) or urlsplit(address).hostname in LOOPBACK  # a proxy from the environment may not reach it
-        self._proxies = [] if local else _set(PROXIES)
+        self._proxies = [] if local else _list_set_variables(PROXIES)
         try:
             self._http = httpx.Client(
                 base_url=address,
                 headers={"Authorization": f"Bearer {token}"} | ({REASON_HEADER: quote(reason[:500], errors="replace")} if reason else {}),
                 timeout=httpx.Timeout(30.0, connect=5.0),
                 trust_env=not local,
-                verify=trusted(address, certificate),
+                verify=build_ssl_context(address, certificate),
             )
         except OSError as error:  # of the certificates
             if certificate:
                 raise SettingsError(f"{certificate} is not a readable PEM certificate ({error}); copy it from the server again") from error
-            names = ", ".join(_set(CERTIFICATES)) or "certificates"
+            names = ", ".join(_list_set_variables(CERTIFICATES)) or "certificates"
             raise SettingsError(f"{names}: cannot be read as certificates in PEM format ({error}); correct or unset it") from error
         except (httpx.InvalidURL, ValueError, ImportError) as error:
             names = ", ".join(self._proxies) or "KEEPSTEP_SERVER"
@@ -82,29 +82,31 @@ class Transport:
         self._http.close()
 
     def get(self, path: str, /, **params: Any) -> Any:
-        return _json(self._send("GET", path, params=_given(params)))
+        return _parse_json(self._send("GET", path, params=_drop_none_values(params)))
 
     def get_within(self, route: str, timeout: httpx.Timeout, **params: Any) -> Any:
-        return _json(self._send("GET", route, params=params, timeout=timeout))
+        return _parse_json(self._send("GET", route, params=params, timeout=timeout))
 
     def post(self, path: str, body: dict[str, Any] | None = None, key: str | None = None, idempotent: bool = False, **options: Any) -> Any:
         """``key``: the Idempotency-Key; without one the call is repeated only where it is ``idempotent`` by itself."""
         content = _encode_json(body or {})
         headers = {"Content-Type": "application/json", **({"Idempotency-Key": key} if key else {})}
         tries = TRIES if key or idempotent else 1
-        return _json(self._send("POST", path, content=content, headers=headers, tries=tries, **options))
+        return _parse_json(self._send("POST", path, content=content, headers=headers, tries=tries, **options))
 
     def post_with_code(self, path: str, spec: dict[str, Any], code: IO[bytes], key: str | None) -> Any:
         """Send a job spec and its zip as one form. The call may be repeated, so one that changes something needs a ``key``."""
         parts = {"spec": ("job.json", _encode_json(spec)), "code": ("code.zip", code)}
         headers = {"Idempotency-Key": key} if key else {}
-        return _json(self._send("POST", path, files=parts, headers=headers, timeout=httpx.Timeout(300.0, connect=5.0)))
+        return _parse_json(self._send("POST", path, files=parts, headers=headers, timeout=httpx.Timeout(300.0, connect=5.0)))
 
     def put(self, path: str, content: bytes) -> Any:
         """Send bytes, once. Also raises ServerDown if they stall."""
         headers = {"Content-Type": "application/octet-stream"}
         try:
-            return _json(self._send("PUT", path, content=content, headers=headers, tries=1, timeout=httpx.Timeout(300.0, connect=5.0)))
+            return _parse_json(
+                self._send("PUT", path, content=content, headers=headers, tries=1, timeout=httpx.Timeout(300.0, connect=5.0))
+            )
         except ApiError as error:
             if error.problem["status"] == 408:
                 raise ServerDown(str(error), nothing_listens=False) from error
@@ -151,7 +153,7 @@ class Transport:
 
     def stream_text(self, path: str, **params: Any) -> Iterator[str]:
         """The body as text, as it comes."""
-        with self._stream(path, params=_given(params)) as response:
+        with self._stream(path, params=_drop_none_values(params)) as response:
             yield from response.iter_text()
 
     def download(self, path: str, into: IO[bytes]) -> None:
@@ -171,8 +173,8 @@ class Transport:
     def follow(self, path: str, since: str | None, **params: Any) -> Iterator[StreamEvent]:
         """Events of a log or of a history from behind ``since`` on. Raises ServerDown when the stream breaks before its end."""
         headers = {"Accept": "text/event-stream", **({"Last-Event-ID": since} if since else {})}
-        with self._stream(path, params=_given(params), headers=headers, timeout=PATIENT) as response:
-            yield from _events(response.iter_lines())
+        with self._stream(path, params=_drop_none_values(params), headers=headers, timeout=PATIENT) as response:
+            yield from _parse_events(response.iter_lines())
 
     @contextmanager
     def _stream(self, path: str, **request: Any) -> Iterator[httpx.Response]:
@@ -244,16 +246,16 @@ def _encode_json(body: dict[str, Any]) -> bytes:
         raise BadInput(f"the request cannot be written as JSON: {error}") from error
 
 
-def _given(params: dict[str, Any]) -> dict[str, Any]:
+def _drop_none_values(params: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in params.items() if value is not None}
 
 
-def _set(names: Iterable[str]) -> list[str]:
+def _list_set_variables(names: Iterable[str]) -> list[str]:
     """Those variables of the environment that have a value, as they are written there."""
     return [spelled for name in names for spelled in (name, name.lower()) if os.environ.get(spelled)]
 
 
-def _json(response: httpx.Response) -> dict[str, Any]:
+def _parse_json(response: httpx.Response) -> dict[str, Any]:
     try:
         answer = response.json()
         if not isinstance(answer, dict):
@@ -269,7 +271,7 @@ def _first_sentence(error: Exception) -> str:
     return str(error).partition(". ")[0].rstrip(".")
 
 
-def _events(lines: Iterator[str]) -> Iterator[StreamEvent]:
+def _parse_events(lines: Iterator[str]) -> Iterator[StreamEvent]:
     fields: dict[str, str] = {}
     for line in lines:
         name, _, fields[name] = line.partition(": ")

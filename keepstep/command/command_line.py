@@ -10,7 +10,7 @@ import re
 import shlex
 from collections.abc import Sequence
 
-from keepstep.command.program import Program, parse_python
+from keepstep.command.program import PythonProgram, parse_python
 from keepstep.compat import POSSESSIVE
 
 SHELL = ("bash", "-eo", "pipefail", "-c")  # otherwise `python train.py | tee log` would succeed after a crash
@@ -19,7 +19,7 @@ _QUOTED = re.compile(rf"""'[^']*'|"(?:[^"\\$`]|\\["\\])*{POSSESSIVE}"|\\.""", re
 _SYNTAX = re.compile(r"[|&;<>()$`*?{\n\r\\]|(?:^|\s)#|(?:^|[\s=])~|^\w+=|^(?:[.!]|cd|eval|exec|exit|source|time)(?:\s|$)")
 
 
-def words(text: str) -> list[str]:
+def split_command(text: str) -> list[str]:
     """Return program and arguments. Raises ValueError if a quote is not closed."""
     joined = _QUOTED.sub(lambda found: "" if found[0] == "\\\n" else found[0], text.lstrip().rstrip("\n"))
     if _SYNTAX.search(_QUOTED.sub("-", joined)):
@@ -61,7 +61,7 @@ def is_python(word: str) -> bool:
     return _INTERPRETER.fullmatch(posixpath.basename(word)) is not None
 
 
-def find_python_program(command: Sequence[str]) -> Program | None:
+def find_python_program(command: Sequence[str]) -> PythonProgram | None:
     """Return what ``command`` runs if it starts any Python."""
     if not is_python(command[0]):
         return None

@@ -10,13 +10,13 @@ from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
 
-from keepstep.command.program import Program
+from keepstep.command.program import PythonProgram
 
 IMPORTS = ("import", "late import")  # the second is in a function, so it may run later than the code that follows it
 MAX_FILES = 300  # of the program, which we read
 
 
-class Act(NamedTuple):
+class ImportAction(NamedTuple):
     """An import, or a change of the environment."""
 
     kind: str  # one of IMPORTS, "set", "default" or "unknown"
@@ -37,12 +37,12 @@ class ImportScan:
         self._seen: set[Path] = set()
         self._texts: list[bytes] = []
 
-    def find_quoted_names(self, program: Program) -> set[str]:
+    def find_quoted_names(self, program: PythonProgram) -> set[str]:
         """Return the names that the program has in quotes, such as those of the variables that it reads."""
         list(self.read_program(program))
         return {name.decode() for text in self._texts for name in re.findall(rb"""["'](\w+)["']""", text)}
 
-    def read_program(self, program: Program) -> Iterator[Act]:
+    def read_program(self, program: PythonProgram) -> Iterator[ImportAction]:
         """Yield the program's acts in order. Those of its own modules come at the point of their import."""
         if program.kind == "code":
             yield from self._read_source(program.argv[0], None, in_blocks=True)
@@ -53,7 +53,7 @@ class ImportScan:
             path = Path(program.argv[0])
             yield from self.read_file(path / "__main__.py" if path.is_dir() else path)
 
-    def read_file(self, path: Path, in_blocks: bool = True) -> Iterator[Act]:
+    def read_file(self, path: Path, in_blocks: bool = True) -> Iterator[ImportAction]:
         if path in self._seen or len(self._seen) >= MAX_FILES:
             return
         self._seen.add(path)
@@ -63,40 +63,40 @@ class ImportScan:
             return
         yield from self._read_source(source, path, in_blocks)
 
-    def _read_source(self, source: str | bytes, path: Path | None, in_blocks: bool) -> Iterator[Act]:
+    def _read_source(self, source: str | bytes, path: Path | None, in_blocks: bool) -> Iterator[ImportAction]:
         self._texts.append(source.encode(errors="replace") if isinstance(source, str) else source)
         try:
-            nodes = parse_acts(source, in_blocks)
+            nodes = parse_import_actions(source, in_blocks)
         except (SyntaxError, ValueError, RecursionError):  # the job reports that, or has a newer Python
             return
         for node, is_late in nodes:
             line = getattr(node, "lineno", 0)
             for kind, variable, value in _assignments(node):
-                yield Act(kind, variable, value, path, line)
+                yield ImportAction(kind, variable, value, path, line)
             if _changes_unknown(node):
-                yield Act("unknown", "", None, path, line)
+                yield ImportAction("unknown", "", None, path, line)
             for module, level in _imports(node):
                 roots = [str(folder) for folder in path.parents[level - 1 : level]] if level and path else self._folders
                 sources = _sources(module, roots)
                 for own in sources:
                     yield from self.read_file(own, self._with_optional)
                 if not sources and not level:
-                    yield Act("late import" if is_late else "import", module.partition(".")[0], module, path, line)
+                    yield ImportAction("late import" if is_late else "import", module.partition(".")[0], module, path, line)
 
 
 @lru_cache(MAX_FILES)  # a launcher scans its program several times
-def parse_acts(source: str | bytes, in_blocks: bool) -> list[tuple[ast.AST, bool]]:
+def parse_import_actions(source: str | bytes, in_blocks: bool) -> list[tuple[ast.AST, bool]]:
     """Return the nodes that import or change something, and whether each is in a function."""
     tree = ast.parse(source)
-    nodes = _in_order(tree, False) if in_blocks else ((node, False) for node in tree.body)
+    nodes = _walk_in_order(tree, False) if in_blocks else ((node, False) for node in tree.body)
     return [(node, is_late) for node, is_late in nodes if _imports(node) or any(_assignments(node)) or _changes_unknown(node)]
 
 
-def _in_order(node: ast.AST, in_function: bool) -> Iterator[tuple[ast.AST, bool]]:
+def _walk_in_order(node: ast.AST, in_function: bool) -> Iterator[tuple[ast.AST, bool]]:
     """Yield each node, and whether it is in a function."""
     for child in ast.iter_child_nodes(node):
         yield child, in_function
-        yield from _in_order(child, in_function or isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda))
+        yield from _walk_in_order(child, in_function or isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda))
 
 
 def _imports(node: ast.AST) -> list[tuple[str, int]]:

@@ -18,7 +18,7 @@ SERVER_PACKAGES = ("workers", "orchestrator", "api")  # a project may have packa
 _SAFE_PATH = getattr(sys.flags, "safe_path", sys.flags.isolated)  # Python 3.10 has only -I
 
 
-class Program:
+class PythonProgram:
     """``flags`` are interpreter options, ``kind`` is one of KINDS, and ``argv`` starts with the script, the module or the code."""
 
     def __init__(self, interpreter: str, flags: list[str], kind: str, argv: list[str]) -> None:
@@ -60,7 +60,7 @@ class Program:
             _run_file(os.path.join(os.getcwd(), self.argv[0]), main.__dict__)
 
 
-def parse_python(command: list[str], python: str = sys.executable) -> Program | None:
+def parse_python(command: list[str], python: str = sys.executable) -> PythonProgram | None:
     """Parse ``[python, options..., script | -m module | -c code, ...]``. Return None for any other command.
 
     A path to an interpreter counts only if it is ``python``, the one that runs the launcher."""
@@ -71,7 +71,7 @@ def parse_python(command: list[str], python: str = sys.executable) -> Program | 
     while rest:
         word = rest.pop(0)
         if not word.startswith("-"):
-            return Program(interpreter, flags, "script", [word, *rest])
+            return PythonProgram(interpreter, flags, "script", [word, *rest])
         option = word[1:].lstrip(SWITCHES)
         switches = word.removesuffix(option)
         if not option and switches != "-":
@@ -81,7 +81,7 @@ def parse_python(command: list[str], python: str = sys.executable) -> Program | 
             return None
         value = option[1:] or rest.pop(0)
         if option[0] in KINDS:
-            return Program(interpreter, [*flags, *([switches] if switches != "-" else [])], KINDS[option[0]], [value, *rest])
+            return PythonProgram(interpreter, [*flags, *([switches] if switches != "-" else [])], KINDS[option[0]], [value, *rest])
         flags += [switches + option[0], value]
     return None
 
@@ -111,7 +111,7 @@ def _run_file(path: str, space: dict[str, object]) -> None:
     exec(code, space)
 
 
-def run(program: Program, report_error: "Callable[[BaseException], None]") -> int:
+def run_program(program: PythonProgram, report_error: "Callable[[BaseException], None]") -> int:
     """Run the program and return the exit code that Python would give. ``report_error`` is called with the exception that ended it."""
     rank = os.getpid()
     sys.meta_path.insert(0, ProjectPackages)  # type: ignore[arg-type]
@@ -126,7 +126,7 @@ def run(program: Program, report_error: "Callable[[BaseException], None]") -> in
             report_error(stop)
     except BaseException as error:
         code = 130 if isinstance(error, KeyboardInterrupt) else 1
-        _show(error)
+        _print_traceback(error)
         if os.getpid() == rank:  # not in a child that the script forked
             report_error(error)
     exit_status = sys.modules.get("keepstep.common.exit_status")
@@ -156,7 +156,7 @@ def _exit_code(stop: SystemExit) -> int:
     return 1
 
 
-def _show(error: BaseException) -> None:
+def _print_traceback(error: BaseException) -> None:
     """Print the traceback as Python does, but without KeepStep's frames."""
     trace = error.__traceback__
     runpy_file = os.path.join(os.path.dirname(os.__file__), "runpy.py")  # it is frozen from Python 3.11 on
@@ -173,7 +173,7 @@ def _show(error: BaseException) -> None:
 # Starting in a new interpreter
 
 
-def cold_command(program: Program, facts: str) -> list[str]:
+def cold_command(program: PythonProgram, facts: str) -> list[str]:
     """Return the command that runs ``program`` in a new interpreter. ``facts`` is JSON for ``errors.report_error``."""
     return [sys.executable, *program.flags, __file__, facts, program.interpreter, program.kind, *program.argv]
 
@@ -184,7 +184,7 @@ def _main() -> int:
     flags = sys.orig_argv[1 : -len(sys.argv)]
     facts, interpreter, kind, *argv = sys.argv[1:]
     environment = dict(os.environ)
-    return run(Program(interpreter, flags, kind, argv), lambda error: _report(error, facts, environment))
+    return run_program(PythonProgram(interpreter, flags, kind, argv), lambda error: _report(error, facts, environment))
 
 
 def _report(error: BaseException, facts: str, environment: dict[str, str]) -> None:

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from keepstep.command.program import Program, parse_python
-from keepstep.frameworks.registry import base_of
+from keepstep.command.program import PythonProgram, parse_python
+from keepstep.frameworks.registry import base_framework
 
 ACCELERATE = "accelerate launch"
 DEFAULT_CONFIG = ACCELERATE + " would read {}, which is not part of the job; copy it into working_dir, and pass it with --config_file"
@@ -21,7 +21,7 @@ class BadCommand(ValueError):
 
 
 @dataclass(frozen=True)
-class Tool:
+class LaunchToolOptions:
     """The names of a tool's options, with spaces between them and `_` for `-`."""
 
     nodes: str
@@ -31,20 +31,20 @@ class Tool:
 
 
 TOOLS = {
-    "torchrun": Tool(
+    "torchrun": LaunchToolOptions(
         "nnodes",
         "nproc_per_node nproc",
         "m module no_python standalone run_path",
         """rdzv_backend rdzv_endpoint rdzv_id rdzv_conf node_rank master_addr master_port local_addr max_restarts monitor_interval
         start_method shutdown_timeout role log_dir r redirects t tee local_ranks_filter logs_specs event_log_handler""",
     ),
-    "deepspeed": Tool(
+    "deepspeed": LaunchToolOptions(
         "num_nodes",
         "num_gpus num_accelerators",
         "module no_python no_local_rank no_ssh no_ssh_check force_multi q quiet",
         "master_addr master_port node_rank launcher ssh_port log_level enable_each_rank_log",
     ),
-    ACCELERATE: Tool(
+    ACCELERATE: LaunchToolOptions(
         "num_machines",
         "",
         """m module no_python q quiet debug cpu multi_gpu same_network enable_cpu_affinity use_deepspeed use_fsdp use_megatron_lm
@@ -59,7 +59,7 @@ _MODULES = {"torch.distributed.run": "torchrun", "accelerate.commands.launch": A
 
 
 @dataclass(frozen=True)
-class Launch:
+class LaunchCommand:
     """``words``: all that follows the tool's name. ``script``: with its arguments."""
 
     tool: str
@@ -111,7 +111,7 @@ def find_tool(command: Sequence[str]) -> tuple[str, list[str]] | None:
     return (_PROGRAMS[command[0]], list(command[1:])) if command[0] in _PROGRAMS else None
 
 
-def is_launcher(program: Program) -> bool:
+def is_launcher(program: PythonProgram) -> bool:
     """Return whether a Python program belongs to a tool that starts ranks, even in a form that ``find_tool`` does not replace."""
     name = program.argv[0]
     if program.kind == "module":
@@ -119,9 +119,9 @@ def is_launcher(program: Program) -> bool:
     return name.rpartition("/")[2] in (*_PROGRAMS, "accelerate")
 
 
-def parse_launch(framework: str, command: Sequence[str]) -> Launch | None:
+def parse_launch(framework: str, command: Sequence[str]) -> LaunchCommand | None:
     """Return None if the command runs as it is. Raises BadCommand."""
-    if base_of(framework) != "pytorch" or (found := find_tool(command)) is None:
+    if base_framework(framework) != "pytorch" or (found := find_tool(command)) is None:
         return None
     name, words = found
     tool, rest, options = TOOLS[name], list(words), {}
@@ -133,7 +133,7 @@ def parse_launch(framework: str, command: Sequence[str]) -> Launch | None:
         options[option] = value if equals or option in tool.switches.split() or not rest else rest.pop(0)
     if not rest:
         raise BadCommand(f"{name} names no script after its options; add one")
-    return Launch(name, words, options, rest)
+    return LaunchCommand(name, words, options, rest)
 
 
 def rank_command(framework: str, command: Sequence[str], local_rank: int = 0) -> list[str]:

@@ -11,7 +11,7 @@ MAX_JSON_BYTES = 16 << 20
 _ZIP = b"PK\x03\x04"  # torch.save, .keras and .npz
 
 
-def is_whole(file: BinaryIO, name: str) -> bool | None:
+def is_complete_file(file: BinaryIO, name: str) -> bool | None:
     """Return None if the format cannot tell. Raises OSError."""
     size = file.seek(0, os.SEEK_END)
     file.seek(0)

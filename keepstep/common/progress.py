@@ -7,7 +7,7 @@ from threading import get_native_id
 from keepstep.protocol.status_page import StatusPage
 
 
-class Progress:
+class ProgressHeartbeat:
     """Does nothing until ``attach``."""
 
     def __init__(self) -> None:
@@ -29,4 +29,4 @@ class Progress:
             self.show()
 
 
-PROGRESS = Progress()  # one for the process, because data loaders do not know the run
+PROGRESS = ProgressHeartbeat()  # one for the process, because data loaders do not know the run

@@ -7,7 +7,7 @@ import json
 import threading
 from dataclasses import asdict
 
-from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.rank_config import RankConfig, read_environment
 from keepstep.protocol.report import RankPhase
@@ -35,7 +35,7 @@ def publish_protection(environment: RankConfig, report: ProtectionReport) -> Non
     """Leave the report for the agent. Raises ProtectionTooLow; the job then ends even if the script catches that."""
     assert environment.shm is not None
     with contextlib.suppress(OSError):  # full shared memory must not end training
-        write_whole(NodeFiles(environment.shm).protection(environment.place.rank), json.dumps(asdict(report)).encode())
+        write_atomically(NodeFiles(environment.shm).protection(environment.place.rank), json.dumps(asdict(report)).encode())
     if report.level.is_below(environment.min_protection):
         raise ProtectionTooLow(report.describe_refusal(environment.min_protection))
 

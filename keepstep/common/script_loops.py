@@ -13,8 +13,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from keepstep.common.user_code import Call
-from keepstep.state.arrays import is_a
+from keepstep.common.user_code import UserFrame
+from keepstep.state.arrays import isinstance_by_name
 
 _RUN = "keepstep.run.Run"
 _parse = lru_cache(maxsize=8)(ast.parse)
@@ -26,7 +26,7 @@ class StageLoop(NamedTuple):
     attributes: set[str]  # in the expression that it runs over
 
 
-class Surroundings(NamedTuple):
+class CallSurroundings(NamedTuple):
     """``line`` stands for a call. The branches of an ``if`` with ``else``, or of a ``try``, share one: a restart may take the other."""
 
     source: str | None
@@ -34,7 +34,7 @@ class Surroundings(NamedTuple):
     loops: list[StageLoop]
 
 
-def read_surroundings(call: Call) -> Surroundings:
+def read_surroundings(call: UserFrame) -> CallSurroundings:
     """Describe the place of a call that begins a stage. A loop that counts from ``run.steps`` makes no stages."""
     source, path = _read(call)
     choices = (node.lineno for node in path if (isinstance(node, ast.If) and node.orelse) or (isinstance(node, ast.Try) and node.handlers))
@@ -43,13 +43,13 @@ def read_surroundings(call: Call) -> Surroundings:
         if isinstance(loop, ast.For) and not reads_steps(loop.iter, call.variables):
             names = [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)]
             loops.append(StageLoop(loop.lineno, names, {node.attr for node in _attributes(loop.iter)}))
-    return Surroundings(source, next(choices, call.line), loops)
+    return CallSurroundings(source, next(choices, call.line), loops)
 
 
 def reads_steps(code: ast.AST, variables: Mapping[str, Any]) -> bool:
     """Return whether the code may read ``Run.steps``."""
     owners = (_resolve(node.value, variables) for node in _attributes(code) if node.attr == "steps")
-    return any(owner is None or is_a(owner, _RUN) for owner in owners)
+    return any(owner is None or isinstance_by_name(owner, _RUN) for owner in owners)
 
 
 class StepLoop(NamedTuple):
@@ -61,7 +61,7 @@ class StepLoop(NamedTuple):
     work: str | None  # the first place after the step or the inner loop that changes a part, or has ``run.phase``
 
 
-def find_step_loops(calls: Sequence[Call], parts: Collection[Any], over_stages: Collection[tuple[str, int]]) -> list[StepLoop]:
+def find_step_loops(calls: Sequence[UserFrame], parts: Collection[Any], over_stages: Collection[tuple[str, int]]) -> list[StepLoop]:
     """Return the loops of this stage around ``calls``, innermost first. ``over_stages`` has the (file, line) of those outside."""
     loops: list[StepLoop] = []
     work: list[str] = []
@@ -83,10 +83,12 @@ def find_step_loops(calls: Sequence[Call], parts: Collection[Any], over_stages: 
 def _is_work(statement: ast.stmt, variables: Mapping[str, Any], parts: Collection[Any]) -> bool:
     match statement:
         case ast.With(items=[ast.withitem(context_expr=ast.Call(func=ast.Attribute(value=owner, attr="phase"))), *_]):
-            return is_a(_resolve(owner, variables), _RUN)
+            return isinstance_by_name(_resolve(owner, variables), _RUN)
         case ast.Expr(value=ast.Call(func=ast.Attribute(value=owner))):
             part = _resolve(owner, variables)
-            if is_a(part, "torch.nn.Module", "torch.optim.Optimizer", "keras.Model"):  # as in model.train(), which does no harm
+            if isinstance_by_name(
+                part, "torch.nn.Module", "torch.optim.Optimizer", "keras.Model"
+            ):  # as in model.train(), which does no harm
                 return False
         case ast.AugAssign(target=ast.Attribute(value=owner) | ast.Subscript(value=owner) | owner):
             part = _resolve(owner, variables)
@@ -108,7 +110,7 @@ def _is_fixed(loop: ast.For, module: ast.AST, variables: Mapping[str, Any], part
                 return False
             case ast.Name(id=name) | ast.Attribute(attr=name):
                 value = _resolve(node, variables)
-                if name in derived or is_a(value, _RUN) or _is_among(value, parts):
+                if name in derived or isinstance_by_name(value, _RUN) or _is_among(value, parts):
                     return True
         return any(map(may_be_restored, ast.iter_child_nodes(node)))
 
@@ -117,11 +119,11 @@ def _is_fixed(loop: ast.For, module: ast.AST, variables: Mapping[str, Any], part
         if assignment.value and (reads_steps(assignment.value, variables) or may_be_restored(assignment.value)):
             stored = (node for node in ast.walk(assignment) if isinstance(getattr(node, "ctx", None), ast.Store))
             derived.update(getattr(node, "id", getattr(node, "attr", "")) for node in stored)
-    conditions = [node.test for node in ast.walk(loop) if isinstance(node, ast.While) or (isinstance(node, ast.If) and _jumps(node))]
+    conditions = [node.test for node in ast.walk(loop) if isinstance(node, ast.While) or (isinstance(node, ast.If) and _has_jump(node))]
     return not any(reads_steps(code, variables) or may_be_restored(code) for code in (loop.iter, *conditions))
 
 
-def _jumps(branch: ast.If) -> bool:
+def _has_jump(branch: ast.If) -> bool:
     return any(isinstance(node, ast.Break | ast.Continue | ast.Return) for node in ast.walk(branch))
 
 
@@ -144,7 +146,7 @@ def _attributes(code: ast.AST) -> list[ast.Attribute]:
     return [node for node in ast.walk(code) if isinstance(node, ast.Attribute) and node not in called]
 
 
-def _read(call: Call) -> tuple[str | None, list[ast.AST]]:
+def _read(call: UserFrame) -> tuple[str | None, list[ast.AST]]:
     """Return the source of a call's file, and the nodes from its function down to its statement."""
     try:
         source = Path(call.file).read_text(errors="replace")

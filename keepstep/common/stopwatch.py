@@ -26,7 +26,7 @@ PART_OF_PHASE = {
 }
 
 
-class Stopwatch:
+class StepStopwatch:
     """Measures from the end of the first step on. ``clock`` returns seconds."""
 
     def __init__(self, clock: Callable[[], float] = perf_counter) -> None:
@@ -99,7 +99,7 @@ class Stopwatch:
         return totals
 
 
-STOPWATCH = Stopwatch()  # one for the process, because data loaders do not know the run
+STOPWATCH = StepStopwatch()  # one for the process, because data loaders do not know the run
 
 
 def timed(source: Iterable[T]) -> Iterator[T]:

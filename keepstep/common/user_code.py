@@ -19,7 +19,7 @@ _user_packages: set[str] = set()  # installed folders and single modules
 _trainer_caller: list[str] = []  # the same for the package that has started the newest trainer
 
 
-class Call(NamedTuple):
+class UserFrame(NamedTuple):
     """A line of the user's code that is running. ``local_variables`` is None if reading them would change a dict of the script."""
 
     file: str
@@ -104,10 +104,10 @@ def _user_frames(packages: tuple[str, ...]) -> list[FrameType]:
     return frames
 
 
-def find_calls(*, with_trainer_caller: bool = False) -> list[Call]:
+def find_calls(*, with_trainer_caller: bool = False) -> list[UserFrame]:
     """Return the user's lines that have led to this call, innermost first. Drop them soon, because they keep tensors alive."""
     frames = _user_frames(tuple(_trainer_caller) if with_trainer_caller else ())
-    return [Call(os.path.abspath(frame.f_code.co_filename), frame.f_lineno, _copy_locals(frame), frame.f_globals) for frame in frames]
+    return [UserFrame(os.path.abspath(frame.f_code.co_filename), frame.f_lineno, _copy_locals(frame), frame.f_globals) for frame in frames]
 
 
 def _copy_locals(frame: FrameType) -> dict[str, Any] | None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sized
 
-from keepstep.dataloading.batch_tracker import Feed
+from keepstep.dataloading.batch_tracker import BatchTracker
 
 
 class LoaderPosition(ABC):
     """How far training has come in one loader. Batches that wait in a prefetcher do not count."""
 
-    feed: Feed
+    feed: BatchTracker
 
     @abstractmethod
     def is_between_epochs(self) -> bool:

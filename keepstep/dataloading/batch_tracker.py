@@ -14,7 +14,7 @@ from typing import Any
 
 from keepstep.dataloading import thread_handover
 from keepstep.dataloading.prefetch_depth import COMPARED_STEPS, PrefetchDepth
-from keepstep.dataloading.random_draws import AHEAD, global_generators, has_drawn
+from keepstep.dataloading.random_draws import AHEAD, global_generator_states, has_drawn
 
 REMEMBERED_AFTER = 16  # batches that training has used
 WRONG = "so a restart may skip or repeat samples"
@@ -30,7 +30,7 @@ EARLY = f"The script began to read {{name}} before run.restore, {WRONG}. Create 
 FORKED = f"Another process reads {{name}}, where KeepStep cannot follow it, {WRONG}. Read it in a thread, or use a loader's num_workers"
 
 
-class Feed:
+class BatchTracker:
     """Create it in the training thread. ``warn`` takes a text with the placeholder {name}. Batches are numbered from 1."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:
@@ -81,7 +81,7 @@ class Feed:
     def begin_fetch(self) -> None:
         """Call it before the source prepares a batch, at least the first one."""
         if not self.handed_out:
-            self._generators = global_generators()
+            self._generators = global_generator_states()
 
     def hand_out(self) -> None:
         """Count a batch. Call it in the thread that fetches."""
@@ -93,13 +93,13 @@ class Feed:
             self._note_draws(number)
         else:
             self.threaded = True
-            thread_handover.note(self._receive, number)
+            thread_handover.note_arrival(self._receive, number)
         self._receive(number, False)
 
     def _note_draws(self, number: int) -> None:
         if self._generators is None:
             return
-        now = global_generators()
+        now = global_generator_states()
         if has_drawn(self._generators, now):  # another thread may have reached ``end`` meanwhile
             self._drew_inside |= number == 1
             self._drew_between = True

@@ -22,7 +22,7 @@ class SeekFailed(StateError):
         )
 
 
-def checksum_of(value: Any, checksum: int) -> int:
+def update_checksum(value: Any, checksum: int) -> int:
     """Add the texts, numbers, arrays and images of a sample to ``checksum``."""
     if isinstance(value, Mapping):
         value = list(value.values())
@@ -33,7 +33,7 @@ def checksum_of(value: Any, checksum: int) -> int:
             value = value.tolist() if getattr(value, "dtype", None) == "O" else value.tobytes()
     if isinstance(value, list | tuple) and not set(map(type, value)) <= {int, float, str}:
         for item in value:
-            checksum = checksum_of(item, checksum)
+            checksum = update_checksum(item, checksum)
         return checksum
     is_plain = type(value) in (list, tuple, int, float, str, bytes)
     return zlib.crc32(marshal.dumps(value, 2), checksum) if is_plain else checksum  # later formats depend on reference counts

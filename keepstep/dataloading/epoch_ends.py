@@ -10,12 +10,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from keepstep.dataloading.base import LoaderPosition
-from keepstep.dataloading.sources import position_of
+from keepstep.dataloading.sources import find_loader_position
 
 LONGEST_DELAY = 4  # steps in a row; with several tiny sources, each step may end an epoch
 
 
-class EpochEnds:
+class EpochEndTracker:
     """Follows the data among the parts. ``is_now``: the newest step has ended an epoch."""
 
     def __init__(self, parts: Mapping[str, Any], world_size: int) -> None:
@@ -62,5 +62,5 @@ class EpochEnds:
 
 def _index_by_position(parts: Mapping[str, Any]) -> dict[LoaderPosition, Any]:
     """Return the loaders among the parts, each under its position."""
-    pairs = ((position_of(part), part) for part in parts.values())
+    pairs = ((find_loader_position(part), part) for part in parts.values())
     return {position: part for position, part in pairs if position is not None}

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 import xxhash
 
-from keepstep.state.arrays import is_a
+from keepstep.state.arrays import isinstance_by_name
 
 MAX_BYTES = 32 << 20
 # Their globals and classes remember no samples. Their objects may.
@@ -38,17 +38,17 @@ _IGNORED = (
 )
 
 
-def memory_of(value: Any) -> tuple[int, int] | None:
+def digest_reachable_state(value: Any) -> tuple[int, int] | None:
     """Return a digest that is valid in this process, and the bytes that it covers. None if a part is too large or cannot be read."""
-    digest = _Digest()
+    digest = _DigestSink()
     try:
-        _Walker(digest, protocol=5).dump(value)
+        _ReachabilityPickler(digest, protocol=5).dump(value)
     except Exception:  # any object may refuse in its own way
         return None
     return digest.hash.intdigest(), digest.size
 
 
-class _Digest:
+class _DigestSink:
     def __init__(self) -> None:
         self.hash, self.size = xxhash.xxh3_64(), 0
 
@@ -59,9 +59,9 @@ class _Digest:
         self.hash.update(data)
 
 
-class _Walker(pickle.Pickler):
+class _ReachabilityPickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
-        if is_a(value, "numpy.ndarray") and value.nbytes > MAX_BYTES:  # pickle may copy it first
+        if isinstance_by_name(value, "numpy.ndarray") and value.nbytes > MAX_BYTES:  # pickle may copy it first
             raise OverflowError
         held = None if value is tuple else _held_by(value)
         return NotImplemented if held is None else (tuple, (), held)  # a state may contain cycles, unlike arguments
@@ -69,7 +69,7 @@ class _Walker(pickle.Pickler):
 
 def _held_by(value: Any) -> list[Any] | None:
     """Return what the value holds; None if pickle finds all of it."""
-    if is_a(value, *_IGNORED) or isinstance(value, logging.Logger | logging.LoggerAdapter | MemberDescriptorType):
+    if isinstance_by_name(value, *_IGNORED) or isinstance(value, logging.Logger | logging.LoggerAdapter | MemberDescriptorType):
         return []
     if isinstance(value, FunctionType):
         used = [] if _is_library(value.__globals__.get("__name__")) else _globals(value.__code__, value.__globals__)

@@ -23,7 +23,7 @@ IN_WORKERS = f"The workers of {{name}} draw random numbers, which are not saved.
 BATCHES_CHECKED = 8  # in each worker
 
 
-def global_generators() -> dict[str, Any]:
+def global_generator_states() -> dict[str, Any]:
     """Return the states of the global generators of Python, NumPy and torch, as far as these are loaded."""
     states: dict[str, Any] = {"python": random.getstate()}
     if numpy := sys.modules.get("numpy.random"):
@@ -38,7 +38,7 @@ def global_generators() -> dict[str, Any]:
 
 
 def has_drawn(before: dict[str, Any] | None, now: dict[str, Any]) -> bool:
-    """Compare two results of ``global_generators``."""
+    """Compare two results of ``global_generator_states``."""
     return before is not None and any(state != now[name] for name, state in before.items())
 
 
@@ -54,7 +54,7 @@ class WatchedCollate:
         batch = self.collate(samples)
         self._batches += 1
         if self._batches <= BATCHES_CHECKED and os.getpid() != self._parent:
-            before, self._before = self._before, global_generators()
+            before, self._before = self._before, global_generator_states()
             if has_drawn(before, self._before):
                 self._warn()
         return batch

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from keepstep.state.arrays import is_a
+from keepstep.state.arrays import isinstance_by_name
 
 REPEATABLE = "keepstep_repeatable"  # attribute; see ``keepstep.data.mark_repeatable``
 STREAM = "datasets.iterable_dataset.IterableDataset"
@@ -30,15 +30,15 @@ def check_order(loader: Any, state: Any = None) -> str | None:
     dataset = loader.dataset
     if loader.num_workers > 1 and not getattr(loader, "in_order", True):
         return _LOST + _UNORDERED
-    if not is_a(dataset, "torch.utils.data.IterableDataset"):
+    if not isinstance_by_name(dataset, "torch.utils.data.IterableDataset"):
         if state is None or _restores_sampler(loader, state):
             return None
         return _LOST + _SAMPLER.format(kind=type(sampler_of(loader)).__name__)
-    if (is_a(loader, LOADER) and hasattr(dataset, "state_dict")) or _has_entry(state, "dataset_iter_state"):
+    if (isinstance_by_name(loader, LOADER) and hasattr(dataset, "state_dict")) or _has_entry(state, "dataset_iter_state"):
         return None
-    if is_a(dataset, "accelerate.data_loader.IterableDatasetShard"):
+    if isinstance_by_name(dataset, "accelerate.data_loader.IterableDatasetShard"):
         dataset = dataset.dataset
-    if is_a(dataset, STREAM) or hasattr(dataset, REPEATABLE):
+    if isinstance_by_name(dataset, STREAM) or hasattr(dataset, REPEATABLE):
         return None
     return _LOST + _DATASET.format(kind=type(dataset).__name__)
 
@@ -50,10 +50,12 @@ def sampler_of(loader: Any) -> Any:
 
 def _restores_sampler(loader: Any, state: Any) -> bool:
     sampler = sampler_of(loader)
-    if is_a(sampler, *_FIXED_ORDERS) or hasattr(sampler, REPEATABLE) or hasattr(sampler, "set_epoch"):  # we restore that epoch
+    if (
+        isinstance_by_name(sampler, *_FIXED_ORDERS) or hasattr(sampler, REPEATABLE) or hasattr(sampler, "set_epoch")
+    ):  # we restore that epoch
         return True
     if loader.batch_sampler is None:
-        return hasattr(sampler, "state_dict") or is_a(sampler, "torchdata.stateful_dataloader.sampler.RandomSampler")
+        return hasattr(sampler, "state_dict") or isinstance_by_name(sampler, "torchdata.stateful_dataloader.sampler.RandomSampler")
     return hasattr(loader.batch_sampler, "state_dict") or _has_entry(state, "sampler_state") or _has_entry(state, "sampler_iter_state")
 
 

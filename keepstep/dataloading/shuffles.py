@@ -21,7 +21,7 @@ import pyarrow as pa
 import xxhash
 from datasets.iterable_dataset import BufferShuffledExamplesIterable
 
-from keepstep.dataloading.checksums import SeekFailed, checksum_of
+from keepstep.dataloading.checksums import SeekFailed, update_checksum
 
 _ROUND = "keepstep round"  # a column, only inside the buffer
 _STAND_IN = -1  # in place of a round's number
@@ -30,27 +30,27 @@ _SEPARATOR = "|"
 _BUFFER_LOST = "keepstep: The stream's state was saved without KeepStep, so the samples that were in its shuffle buffer are skipped"
 
 
-def with_seeking_shuffles(operation: Any) -> Any:
+def make_shuffles_seekable(operation: Any) -> Any:
     """Return a copy of a chain of operations, in which each shuffle has a position."""
     if (source := getattr(operation, "ex_iterable", None)) is None:
         return operation
-    operation = _Shuffle.of(operation) if type(operation) is BufferShuffledExamplesIterable else copy(operation)
-    operation.ex_iterable = with_seeking_shuffles(source)
+    operation = _SeekableShuffle.of(operation) if type(operation) is BufferShuffledExamplesIterable else copy(operation)
+    operation.ex_iterable = make_shuffles_seekable(source)
     return operation
 
 
-class _Shuffle(BufferShuffledExamplesIterable):  # type: ignore[misc]
+class _SeekableShuffle(BufferShuffledExamplesIterable):  # type: ignore[misc]
     @classmethod
-    def of(cls, plain: Any) -> _Shuffle:
+    def of(cls, plain: Any) -> _SeekableShuffle:
         return cls(plain.ex_iterable, plain.buffer_size, plain.generator)
 
-    def shift_rngs(self, *args: Any, **options: Any) -> _Shuffle:
+    def shift_rngs(self, *args: Any, **options: Any) -> _SeekableShuffle:
         return self.of(super().shift_rngs(*args, **options))
 
-    def shuffle_data_sources(self, *args: Any, **options: Any) -> _Shuffle:
+    def shuffle_data_sources(self, *args: Any, **options: Any) -> _SeekableShuffle:
         return self.of(super().shuffle_data_sources(*args, **options))
 
-    def shard_data_sources(self, *args: Any, **options: Any) -> _Shuffle:
+    def shard_data_sources(self, *args: Any, **options: Any) -> _SeekableShuffle:
         return self.of(super().shard_data_sources(*args, **options))
 
     def _init_state_dict(self) -> dict[str, Any]:
@@ -62,17 +62,17 @@ class _Shuffle(BufferShuffledExamplesIterable):  # type: ignore[misc]
         return self._state_dict
 
     def __iter__(self) -> Iterator[Any]:
-        return _Pass(self).rows()
+        return _ShufflePass(self).rows()
 
     @property
     def iter_arrow(self) -> Any:
         return self._tables if super().iter_arrow else None
 
     def _tables(self) -> Iterator[Any]:
-        return _Pass(self).tables()
+        return _ShufflePass(self).tables()
 
 
-class _Position(NamedTuple):
+class _ShufflePosition(NamedTuple):
     seed: int  # checksum of the generator at the start of the pass
     beside: int  # checksum of the state's other keys. If they have moved, the library has read on without us
     handed_out: int  # rows since ``start``
@@ -83,7 +83,7 @@ class _Position(NamedTuple):
         return _SEPARATOR.join(map(str, self))
 
     @classmethod
-    def in_state(cls, state: dict[str, Any]) -> _Position | None:
+    def in_state(cls, state: dict[str, Any]) -> _ShufflePosition | None:
         if _SEPARATOR not in state["type"]:
             return None
         _, seed, beside, handed_out, checksum, start = state["type"].split(_SEPARATOR, len(cls._fields))
@@ -91,14 +91,14 @@ class _Position(NamedTuple):
 
 
 @dataclass
-class _Round:
+class _ShuffleRound:
     start: str  # JSON: the source's state, the generator's state, the rows in the buffer, and the source's checksum
     handed_out: int  # rows of this pass, before the round
     buffered: int = 0  # its own rows that are still in the buffer
 
 
 @dataclass
-class _Uncopied:
+class _UncopiedGenerator:
     """The shuffle draws from a copy of its generator, but we must see its draws."""
 
     generator: Any
@@ -107,25 +107,25 @@ class _Uncopied:
         return self.generator
 
 
-class _Pass:
+class _ShufflePass:
     """Stands on both sides of the library's shuffle. It marks each row with its round, and counts the marks that come out.
 
     Its iterators raise SeekFailed if the seed or the source's rows are not those from before the restart."""
 
-    def __init__(self, shuffle: _Shuffle) -> None:
+    def __init__(self, shuffle: _SeekableShuffle) -> None:
         self._source, self._state, generator = shuffle.ex_iterable, shuffle._state_dict, deepcopy(shuffle.generator)
         self._bits, self._kind = generator.bit_generator, self._state["type"].partition(_SEPARATOR)[0]
-        self._seed = checksum_of(_json(self._bits.state), 0)
-        self._goal = _Position.in_state(self._state)  # None once we have reached it
+        self._seed = update_checksum(_json(self._bits.state), 0)
+        self._goal = _ShufflePosition.in_state(self._state)  # None once we have reached it
         if not self._goal and _checksum_beside(self._state) != _checksum_beside(self._source._init_state_dict()):
             print(_BUFFER_LOST, flush=True)
         fresh: Any = self._state | {"type": self._kind}, self._bits.state, 0, 0
         source, self._bits.state, self._stand_ins, self._checksum = json.loads(self._goal.start) if self._goal else fresh
         self._source.load_state_dict(source)
-        self._rounds: dict[int, _Round] = {}
+        self._rounds: dict[int, _ShuffleRound] = {}
         self._number, self._taken, self._handed_out = -1, self._stand_ins, 0
         self._beside: int | None = None  # None until the state shows the source's position in this round
-        self._shuffle = BufferShuffledExamplesIterable(self, shuffle.buffer_size, _Uncopied(generator))
+        self._shuffle = BufferShuffledExamplesIterable(self, shuffle.buffer_size, _UncopiedGenerator(generator))
 
     def rows(self) -> Iterator[Any]:
         for number, row in self._shuffle:
@@ -153,10 +153,10 @@ class _Pass:
         missing = self._stand_ins
         for key, table in self._in_rounds(self._source.iter_arrow()):
             if missing and len(table):  # only a real row shows the schema
-                yield key, _marked(table.take(pa.nulls(missing, pa.int64())), _STAND_IN)
+                yield key, _mark_rows(table.take(pa.nulls(missing, pa.int64())), _STAND_IN)
                 missing = 0
             self._take(len(table), _digests(table))
-            yield key, _marked(table, self._number)
+            yield key, _mark_rows(table, self._number)
 
     def _in_rounds(self, items: Iterable[Any]) -> Iterator[Any]:
         self._begin_round()
@@ -168,12 +168,12 @@ class _Pass:
     def _begin_round(self) -> None:
         self._number, self._beside = self._number + 1, None
         start = [self._source.state_dict(), self._bits.state, self._taken - self._handed_out, self._checksum]
-        self._rounds[self._number] = _Round(_json(start), self._handed_out)
+        self._rounds[self._number] = _ShuffleRound(_json(start), self._handed_out)
 
     def _take(self, count: int, content: Any) -> None:
         self._rounds[self._number].buffered += count
         self._taken += count
-        self._checksum = checksum_of(content, self._checksum)
+        self._checksum = update_checksum(content, self._checksum)
 
     def _hand_out(self, counts: Mapping[int, int]) -> bool:
         """Count rows that leave the buffer, by their round. Return False if they had already left before the restart."""
@@ -187,11 +187,11 @@ class _Pass:
         if self._beside is None:
             self._state.update(self._source.state_dict())  # for a script that loads this state without KeepStep
             self._beside = _checksum_beside(self._state)
-        position = _Position(self._seed, self._beside, self._handed_out - oldest.handed_out, self._checksum, oldest.start)
+        position = _ShufflePosition(self._seed, self._beside, self._handed_out - oldest.handed_out, self._checksum, oldest.start)
         self._state["type"] = f"{self._kind}{_SEPARATOR}{position.as_text()}"
         return True
 
-    def _oldest_round(self) -> _Round:
+    def _oldest_round(self) -> _ShuffleRound:
         """Forget the rounds whose rows have all left, up to the first that still has one."""
         for number in list(self._rounds)[:-1]:
             if self._rounds[number].buffered:
@@ -199,14 +199,14 @@ class _Pass:
             del self._rounds[number]
         return next(iter(self._rounds.values()))
 
-    def _approach(self, goal: _Position) -> None:
+    def _approach(self, goal: _ShufflePosition) -> None:
         if self._handed_out >= goal.handed_out:
             if (self._seed, self._handed_out, self._checksum) != (goal.seed, goal.handed_out, goal.checksum):
                 raise SeekFailed
             self._goal = None
 
 
-def _marked(table: Any, number: int) -> Any:
+def _mark_rows(table: Any, number: int) -> Any:
     return table.append_column(_ROUND, pa.array(np.full(len(table), number)))
 
 
@@ -216,7 +216,7 @@ def _digests(table: Any) -> list[int]:
 
 
 def _checksum_beside(state: dict[str, Any]) -> int:
-    return checksum_of(_json(state | {"type": None}), 0)
+    return update_checksum(_json(state | {"type": None}), 0)
 
 
 def _json(value: Any) -> str:

@@ -1,4 +1,4 @@
-"""Gives each source of data among the parts a ``Feed``: ``Batches``, torchdata's StatefulDataLoader, and accelerate's loaders."""
+"""Gives each source of data among the parts a ``BatchTracker``: ``Batches``, torchdata's StatefulDataLoader, and accelerate's loaders."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from numbers import Integral
 from typing import Any, NamedTuple
 
 from keepstep.dataloading.base import LoaderPosition, has_length
-from keepstep.dataloading.batch_tracker import EARLY, Feed
+from keepstep.dataloading.batch_tracker import EARLY, BatchTracker
 from keepstep.dataloading.random_draws import IN_WORKERS, WatchedCollate
 from keepstep.dataloading.sample_order import LOADER as LOADER
 from keepstep.dataloading.sample_order import STREAM as STREAM
 from keepstep.dataloading.sample_order import check_order, sampler_of
 from keepstep.patches.data import STATEFUL_LOADER, STREAM_POSITION
-from keepstep.state.arrays import is_a
-from keepstep.state.elastic import copied
+from keepstep.state.arrays import isinstance_by_name
+from keepstep.state.elastic import copy_tree
 from keepstep.state.pickle_guard import restrict_pickle
 
 PREFETCHING = "prefetching"  # name of the attached state. It may differ between two runs that train alike
@@ -42,12 +42,12 @@ PREPARED = "accelerate.data_loader.DataLoaderShard", DISPATCHER
 _loaders: weakref.WeakKeyDictionary[Any, _LoaderStates] = weakref.WeakKeyDictionary()
 
 
-class Feeds:
+class BatchTrackerGroup:
     """The feeds of one training, as a ``StepListener``. ``warn`` takes a key and a text."""
 
     def __init__(self, warn: Callable[[str, str], None]) -> None:
         self._warn = warn
-        self.by_name: dict[str, Feed] = {}
+        self.by_name: dict[str, BatchTracker] = {}
         self._loaders: dict[str, _LoaderStates] = {}
         self._unconfirmed: set[str] = set()  # restored positions that are right only without a prefetcher
         self._has_trainer = False  # then its own position decides
@@ -55,25 +55,29 @@ class Feeds:
     def follow(self, parts: Mapping[str, Any]) -> None:
         """Follow the sources among the parts and their attributes, from their current position on."""
         self.by_name, self._loaders = {}, {}
-        self._has_trainer = any(is_a(part, "keepstep.frameworks.pytorch.loaders.replay.DataPosition") for part in parts.values())
+        self._has_trainer = any(
+            isinstance_by_name(part, "keepstep.frameworks.pytorch.loaders.replay.DataPosition") for part in parts.values()
+        )
         for part_name, part in parts.items():
-            position = position_of(part) if is_a(part, *PREPARED) else None
+            position = find_loader_position(part) if isinstance_by_name(part, *PREPARED) else None
             if position is not None:  # ``Run.restore`` has created it
                 position.feed.warn, self.by_name[part_name] = partial(self.warn, part_name), position.feed
                 position.feed.depth.stated = vars(part).get(STATED_DEPTH)
                 continue
-            if is_a(part, STREAM) or holds_inexact_stream(part.dataset if is_a(part, LOADER) else part):
+            if isinstance_by_name(part, STREAM) or holds_inexact_stream(part.dataset if isinstance_by_name(part, LOADER) else part):
                 self.warn(part_name, INEXACT)
-            held = {f"{part_name}.{key}": value for key, value in getattr(part, "__dict__", {}).items() if is_a(value, *_SOURCES)}
+            held = {
+                f"{part_name}.{key}": value for key, value in getattr(part, "__dict__", {}).items() if isinstance_by_name(value, *_SOURCES)
+            }
             for name, source in ({part_name: part} | held).items():
                 warn = partial(self.warn, name)
-                if is_a(source, LOADER) and not can_follow(source):
+                if isinstance_by_name(source, LOADER) and not can_follow(source):
                     warn(UNKNOWN_VERSION)
                     continue
-                if is_a(source, BATCHES):
-                    feed = source.feed or source.follow(Feed(warn))
-                elif is_a(source, LOADER):
-                    self._loaders[name] = _loaders.get(source) or _LoaderStates(source, Feed(warn))
+                if isinstance_by_name(source, BATCHES):
+                    feed = source.feed or source.follow(BatchTracker(warn))
+                elif isinstance_by_name(source, LOADER):
+                    self._loaders[name] = _loaders.get(source) or _LoaderStates(source, BatchTracker(warn))
                     feed = self._loaders[name].feed
                 else:
                     continue
@@ -135,17 +139,17 @@ class Feeds:
 
 def can_follow(part: Any) -> bool:
     """Return whether it is a StatefulDataLoader, and our patches fit it and its dataset."""
-    if not (is_a(part, LOADER) and STATEFUL_LOADER.fits(StatefulDataLoader=part)):
+    if not (isinstance_by_name(part, LOADER) and STATEFUL_LOADER.fits(StatefulDataLoader=part)):
         return False
-    return not is_a(part.dataset, STREAM) or STREAM_POSITION.fits(IterableDataset=part.dataset)
+    return not isinstance_by_name(part.dataset, STREAM) or STREAM_POSITION.fits(IterableDataset=part.dataset)
 
 
-def position_of(part: Any) -> LoaderPosition | None:
+def find_loader_position(part: Any) -> LoaderPosition | None:
     """Return the position of a loader that KeepStep follows, or None for any other part."""
-    if is_a(part, *PREPARED):
+    if isinstance_by_name(part, *PREPARED):
         position: LoaderPosition | None = vars(part).get("keepstep_position")
         return position
-    if is_a(part, BATCHES) and part.feed is not None:
+    if isinstance_by_name(part, BATCHES) and part.feed is not None:
         return _BatchesPosition(part, part.feed)
     if can_follow(part):
         return _loaders.get(part)
@@ -154,7 +158,7 @@ def position_of(part: Any) -> LoaderPosition | None:
 
 def holds_inexact_stream(owner: Any) -> bool:
     """Whether an object with a ``state_dict`` has a stream of ``datasets`` whose own state is not enough."""
-    streams = [value for value in getattr(owner, "__dict__", {}).values() if is_a(value, STREAM)]
+    streams = [value for value in getattr(owner, "__dict__", {}).values() if isinstance_by_name(value, STREAM)]
     if not (streams and hasattr(owner, "state_dict") and hasattr(owner, "__iter__") and "torch" in sys.modules):
         return False
     from keepstep.dataloading.streams import has_exact_state
@@ -172,7 +176,7 @@ def _new_iterator(reference: Callable[[], Any]) -> Any:
         if (states := _loaders.get(reference())) is not None:
             states.feed.warn(text)
 
-    dataset = ExactStream(loader.dataset, warn) if is_a(loader.dataset, STREAM) else loader.dataset
+    dataset = ExactStream(loader.dataset, warn) if isinstance_by_name(loader.dataset, STREAM) else loader.dataset
     collate = WatchedCollate(loader.collate_fn, partial(warn, IN_WORKERS)) if loader.num_workers else loader.collate_fn
     with STATEFUL_LOADER.swap(loader, dataset=dataset, collate_fn=collate):
         iterator = type(loader)._get_iterator(loader)
@@ -180,7 +184,7 @@ def _new_iterator(reference: Callable[[], Any]) -> Any:
     return iterator
 
 
-class _After(NamedTuple):
+class _StateAfterBatch(NamedTuple):
     """A loader after one of its batches."""
 
     state: Any
@@ -191,7 +195,7 @@ class _After(NamedTuple):
 class _BatchesPosition(LoaderPosition):
     """The position of a ``Batches``, which counts its batches itself."""
 
-    def __init__(self, batches: Any, feed: Feed) -> None:
+    def __init__(self, batches: Any, feed: BatchTracker) -> None:
         self._batches = batches
         self.feed = feed
 
@@ -208,18 +212,18 @@ class _BatchesPosition(LoaderPosition):
 class _LoaderStates(LoaderPosition):
     """Makes a loader's ``state_dict`` return the state that it had after the last batch that training has used."""
 
-    def __init__(self, loader: Any, feed: Feed) -> None:
+    def __init__(self, loader: Any, feed: BatchTracker) -> None:
         if loader._iterator is not None:
             _follow_iterators_like(loader._iterator, feed.warn)
         self.feed, self._loader = feed, weakref.ref(loader)
-        self._states: dict[int, _After] = {}
+        self._states: dict[int, _StateAfterBatch] = {}
         started = loader._iterator is not None and not loader._initial_iter_for_state_dict
         self._early: Callable[[], Any] = weakref.ref(loader._iterator) if started else lambda: None
         _loaders[loader] = self
         self.generator, self._restored_generator = loader.generator, None
         is_restored = "_get_iterator" in vars(loader)
         STATEFUL_LOADER.replace(loader, state_dict=self._state_dict, _get_iterator=self._first_iterator)
-        if loader._initial_iter_for_state_dict and is_a(loader.dataset, STREAM) and not is_restored:
+        if loader._initial_iter_for_state_dict and isinstance_by_name(loader.dataset, STREAM) and not is_restored:
             loader.load_state_dict(type(loader).state_dict(loader))  # an early state_dict has made an iterator without our stream
 
     def _first_iterator(self) -> Any:
@@ -234,7 +238,7 @@ class _LoaderStates(LoaderPosition):
         loader: Any = self._loader()
         if loader.next_iter_state is not None:  # it has not applied its restored position yet
             return False
-        after = self.lagging()
+        after = self.lagging_state()
         used = getattr(loader._iterator, "_num_yielded", 0) if after is None else after.yielded
         return used in (0, len(loader))
 
@@ -242,23 +246,23 @@ class _LoaderStates(LoaderPosition):
         loader: Any = self._loader()
         if not has_length(loader):
             return False
-        return world_size == 1 or is_a(loader.sampler, "torch.utils.data.DistributedSampler")
+        return world_size == 1 or isinstance_by_name(loader.sampler, "torch.utils.data.DistributedSampler")
 
     def began_with_empty_pass(self) -> bool:
         return self.feed.began_at_end
 
-    def lagging(self) -> _After | None:
+    def lagging_state(self) -> _StateAfterBatch | None:
         """Return the loader as training has left it, or None if it has not moved since."""
         may_move = self.feed.threaded and not self.feed.only_whole_passes  # else only the loader itself knows that its pass has ended
         return self._states.get(self.feed.used()) if may_move or self.feed.used() < self.feed.handed_out else None
 
     def _state_dict(self) -> Any:
         loader: Any = self._loader()
-        after = self.lagging()
+        after = self.lagging_state()
         return type(loader).state_dict(loader) | _epochs(loader) if after is None else after.state
 
     def generator_state(self) -> Any:
-        after = self.lagging()
+        after = self.lagging_state()
         return _generator_state(self._loader()) if after is None else after.generator
 
     def restore_generator(self, state: Any) -> None:
@@ -273,7 +277,9 @@ class _LoaderStates(LoaderPosition):
 
     def _remember(self, number: int, iterator: Any) -> None:
         loader = self._loader()
-        self._states[number] = _After(copied(iterator.state_dict()) | _epochs(loader), iterator._num_yielded, _generator_state(loader))
+        self._states[number] = _StateAfterBatch(
+            copy_tree(iterator.state_dict()) | _epochs(loader), iterator._num_yielded, _generator_state(loader)
+        )
 
     def fetch(self, iterator: Any, fetch: Callable[[Any], Any]) -> Any:
         feed = self.feed

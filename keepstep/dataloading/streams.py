@@ -18,12 +18,12 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from keepstep.common.progress import PROGRESS
-from keepstep.dataloading.checksums import checksum_of
-from keepstep.dataloading.function_state import memory_of
+from keepstep.dataloading.checksums import update_checksum
+from keepstep.dataloading.function_state import digest_reachable_state
 from keepstep.dataloading.random_draws import warn_from_spawned_worker
 from keepstep.patches.data import STREAM_POSITION, STREAM_SHUFFLE
-from keepstep.state.arrays import is_a
-from keepstep.state.parts import random_state, set_random_state
+from keepstep.state.arrays import isinstance_by_name
+from keepstep.state.parts import get_random_state, set_random_state
 
 COMPARED = 32  # samples after a seek, at least
 _BYTES_PER_SAMPLE = 256  # a larger memory takes longer to check, so its anchors are further apart
@@ -93,7 +93,7 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
         return self._continued()
 
     def _continued(self) -> Iterator[Any]:
-        goal, memory = (self._count, self._checksum), _memory(self._dataset) if self._seeks else None
+        goal, memory = (self._count, self._checksum), _digest_functions(self._dataset) if self._seeks else None
         self._seeks = memory is not None
         for failed_seeks, anchor in enumerate([*self._anchors[: self._seeks], [0, 0, self._origin]]):
             if not anchor[0] and goal[0] > 2 * COMPARED:
@@ -118,19 +118,19 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
             after = self._dataset.state_dict() if is_due else None
             # A state that does not move with the next sample is ahead of it.
             if before and after and after != before:
-                self._seeks = _memory(self._dataset) == memory
+                self._seeks = _digest_functions(self._dataset) == memory
                 self._anchors = [self._anchors[-1], [self._count, self._checksum, before]] if self._seeks else []
                 after = None
-            self._count, self._checksum, before = self._count + 1, checksum_of(sample, self._checksum), after
+            self._count, self._checksum, before = self._count + 1, update_checksum(sample, self._checksum), after
             yield sample
 
 
 def _samples_from(dataset: Any, state: Any) -> Iterator[Any]:
     operations = dataset._ex_iterable
     if can_seek(dataset) and _kinds(dataset) & _SHUFFLING:
-        from keepstep.dataloading.shuffles import with_seeking_shuffles
+        from keepstep.dataloading.shuffles import make_shuffles_seekable
 
-        operations = with_seeking_shuffles(operations)
+        operations = make_shuffles_seekable(operations)
     # Later passes must not begin there too.
     with STREAM_POSITION.swap(dataset, _ex_iterable=operations, _starting_state_dict=state), _loading_only_own_shards(dataset):
         samples = iter(dataset)
@@ -153,7 +153,7 @@ def _discard(samples: Iterator[Any], count: int) -> None:
     """Read samples without using up the random numbers of training."""
     if not count:
         return
-    generators = random_state()
+    generators = get_random_state()
     try:
         with torch.random.fork_rng(devices=[]):
             for _ in islice(samples, count):
@@ -173,15 +173,15 @@ def _operations(dataset: Any) -> Iterator[Any]:
         operation = getattr(operation, "ex_iterable", None)
 
 
-def _memory(dataset: Any) -> tuple[int, int] | None:
-    """Return ``memory_of`` the stream's functions and of its generator. A seek would lose a change in it."""
+def _digest_functions(dataset: Any) -> tuple[int, int] | None:
+    """Return ``digest_reachable_state`` the stream's functions and of its generator. A seek would lose a change in it."""
     *operations, source = _operations(dataset)
     try:
         functions = [(each.function, each.fn_kwargs) for each in operations if type(each).__name__.startswith(("Mapped", "Filtered"))]
         reader = getattr(source, "generate_tables_fn", None) or source.generate_examples_fn
         builder: Any = getattr(reader, "__self__", None)
-        if is_a(builder, "datasets.builder.DatasetBuilder"):
+        if isinstance_by_name(builder, "datasets.builder.DatasetBuilder"):
             reader = (builder.config.generator, source.kwargs) if type(builder).__name__ == "Generator" else type(builder)
     except AttributeError:  # another version of datasets
         return None
-    return memory_of([functions, reader])
+    return digest_reachable_state([functions, reader])

@@ -16,32 +16,32 @@ from typing import Any
 
 from keepstep.patches.data import PREFETCH_QUEUES
 
-Receive = Callable[[int, bool], None]  # takes the number of a batch, and whether it must be the newest so far
+ArrivalCallback = Callable[[int, bool], None]  # takes the number of a batch, and whether it must be the newest so far
 _TAG = "_keepstep_batches"
 
 
-class _Reached(threading.local):
+class _ThreadArrivals(threading.local):
     def __init__(self) -> None:
-        self.numbers: dict[Receive, int] = {}
+        self.numbers: dict[ArrivalCallback, int] = {}
 
 
-_reached = _Reached()
+_reached = _ThreadArrivals()
 
 
-def note(receive: Receive, number: int) -> None:
+def note_arrival(receive: ArrivalCallback, number: int) -> None:
     """Note that a batch has reached this thread. ``receive`` is called in each thread that it reaches from here."""
-    _patch()
+    _patch_queues()
     _reached.numbers[receive] = max(number, _reached.numbers.get(receive, 0))
 
 
-def _arrive(numbers: dict[Receive, int], in_order: bool) -> None:
+def _arrive(numbers: dict[ArrivalCallback, int], in_order: bool) -> None:
     for receive, number in numbers.items():
-        note(receive, number)
+        note_arrival(receive, number)
         receive(number, in_order)
 
 
 @cache
-def _patch() -> None:
+def _patch_queues() -> None:
     PREFETCH_QUEUES.check(Queue=Queue, Future=Future)
     queue: Any = Queue
     future: Any = Future

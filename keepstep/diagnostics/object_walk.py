@@ -17,9 +17,9 @@ from types import FrameType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 from keepstep.common.user_code import user_files
-from keepstep.diagnostics.script_analysis import Script
+from keepstep.diagnostics.script_analysis import ScriptAnalysis
 from keepstep.state import arrays
-from keepstep.state.arrays import is_a
+from keepstep.state.arrays import isinstance_by_name
 
 PER_PART, PER_VARIABLE, IN_VARIABLES = 30_000, 4000, 30_000  # objects that one walk visits
 LONG, OF_LONG = 2000, 16  # a longer container is data, and we look at only a few of its items
@@ -29,7 +29,7 @@ _INTERNAL = {*_MODULE_FIELDS, "_non_persistent_buffers_set"}
 _EMPTY = (str, bytes, bool, type(None), type, ModuleType)
 
 
-class Kind(Enum):
+class CandidateKind(Enum):
     WEIGHT = auto()  # an array that is state by design: a parameter or a variable
     ARRAY = auto()
     NUMBER = auto()
@@ -39,28 +39,28 @@ class Kind(Enum):
     DATA = auto()  # a loader or its iterator
 
 
-class Place(NamedTuple):
+class CandidateLocation(NamedTuple):
     """Where an object was found."""
 
     path: str  # as the user would write it
     holder: str  # the start of the path that the user would pass to run.restore
-    keys: tuple[str, ...] = ()  # in terms of ``Script``: the last variable or attribute, and the string keys after it
+    keys: tuple[str, ...] = ()  # in terms of ``ScriptAnalysis``: the last variable or attribute, and the string keys after it
     variable: str = ""  # at the start of the path; empty if a part is there
     library: bool = False  # a library's code manages it
 
 
-class Found(NamedTuple):
-    kind: Kind
-    place: Place
+class StateCandidate(NamedTuple):
+    kind: CandidateKind
+    place: CandidateLocation
     value: Any
     owner: Any  # if this is another object at the next look, then the value was replaced
 
 
-class Walk:
+class ObjectWalker:
     """One walk. It has ``script`` read each file of the user that defines something we meet."""
 
-    def __init__(self, script: Script, in_trainer: bool) -> None:
-        self.found: list[Found] = []
+    def __init__(self, script: ScriptAnalysis, in_trainer: bool) -> None:
+        self.found: list[StateCandidate] = []
         self.in_parts: set[int] = set()  # ids of all that the parts reach
         self._script, self.in_trainer = script, in_trainer
         self._seen: set[int] = set()
@@ -77,24 +77,24 @@ class Walk:
         self._seen |= {id(part) for part in parts.values()}  # each goes by its own name
         for owner in owners:
             self._seen.discard(id(owner))
-            self._walk(Place("", ""), owner, PER_PART)
+            self._walk(CandidateLocation("", ""), owner, PER_PART)
             for held in fields_of(owner).values():  # the walk does not enter a library's trainer, which may hold a reference model
-                if is_a(held, "torch.nn.Module"):
-                    self._walk(Place("", ""), held, PER_PART)
-        self._left_out, self.found = {id(found.value) for found in self.found if found.kind is not Kind.NUMBER}, []
+                if isinstance_by_name(held, "torch.nn.Module"):
+                    self._walk(CandidateLocation("", ""), held, PER_PART)
+        self._left_out, self.found = {id(found.value) for found in self.found if found.kind is not CandidateKind.NUMBER}, []
         for name, part in parts.items():
             self._seen -= {id(part)} - {id(owner) for owner in owners}
-            self._walk(Place(name, name), part, PER_PART)
+            self._walk(CandidateLocation(name, name), part, PER_PART)
         self.in_parts = {id(value) for value in self._kept}
 
     def variables(self, variables: Iterable[tuple[str, Any]]) -> None:
         for name, value in variables:
             if name not in self._script.overwritten or name in self._script.carried or name in self._script.iterated:
-                place = Place(name, name, (name,), name)
+                place = CandidateLocation(name, name, (name,), name)
                 # Once the limit is reached, each variable still gets a short look.
                 self._left -= self._walk(place, value, max(OF_LONG, min(PER_VARIABLE, self._left)))
 
-    def _walk(self, start: Place, root: Any, limit: int) -> int:
+    def _walk(self, start: CandidateLocation, root: Any, limit: int) -> int:
         todo, count = deque([(start, root)]), 1
         while todo:
             place, value = todo.popleft()
@@ -104,32 +104,34 @@ class Walk:
                 count += 1
         return count
 
-    def _note(self, kind: Kind, place: Place, value: Any, owner: Any = None) -> None:
+    def _note(self, kind: CandidateKind, place: CandidateLocation, value: Any, owner: Any = None) -> None:
         if id(value) not in self._left_out:
-            self.found.append(Found(kind, place, value, value if owner is None else owner))
+            self.found.append(StateCandidate(kind, place, value, value if owner is None else owner))
 
-    def _visit(self, place: Place, value: Any) -> Iterator[tuple[Place, Any]]:
+    def _visit(self, place: CandidateLocation, value: Any) -> Iterator[tuple[CandidateLocation, Any]]:
         """Note the value if it could be state, and yield what it holds."""
         kind = type(value)
         if issubclass(kind, _EMPTY):
             return
         if arrays.is_number(value):
             if not self._script.carried.isdisjoint(place.keys):
-                self._note(Kind.NUMBER, place, value)
+                self._note(CandidateKind.NUMBER, place, value)
         elif arrays.is_array(value):
-            trains = arrays.is_variable(value) or (is_a(value, "torch.Tensor") and value.requires_grad and value.is_leaf)
-            self._note(Kind.WEIGHT if trains else Kind.ARRAY, place, value)
-        elif is_a(value, *_GENERATORS):
-            if not place.library and not is_a(value, "random.SystemRandom"):
-                self._note(Kind.GENERATOR, place, value)
+            trains = arrays.is_variable(value) or (isinstance_by_name(value, "torch.Tensor") and value.requires_grad and value.is_leaf)
+            self._note(CandidateKind.WEIGHT if trains else CandidateKind.ARRAY, place, value)
+        elif isinstance_by_name(value, *_GENERATORS):
+            if not place.library and not isinstance_by_name(value, "random.SystemRandom"):
+                self._note(CandidateKind.GENERATOR, place, value)
         else:
-            if not place.library and (is_source(value) or is_a(value, "torch.utils.data.dataloader._BaseDataLoaderIter")):
-                self._note(Kind.DATA, place, value)
+            if not place.library and (
+                is_data_source(value) or isinstance_by_name(value, "torch.utils.data.dataloader._BaseDataLoaderIter")
+            ):
+                self._note(CandidateKind.DATA, place, value)
             if id(value) not in self._seen:
                 self._seen.add(id(value))
                 yield from self._contents(place, value)
 
-    def _contents(self, place: Place, value: Any) -> Iterator[tuple[Place, Any]]:
+    def _contents(self, place: CandidateLocation, value: Any) -> Iterator[tuple[CandidateLocation, Any]]:
         kind = type(value)
         if issubclass(kind, dict):
             for key, item in islice(dict.items(value), OF_LONG if len(value) > LONG else None):
@@ -142,21 +144,25 @@ class Walk:
             for file in user_files(value):
                 self._script.read(file)
         elif hasattr(kind, "__next__") and kind.__module__ in ("builtins", "itertools"):  # such as a generator, which may read a loader
-            yield from ((place, item) for item in _held_by(value) if is_source(item) or hasattr(type(item), "__next__"))
+            yield from ((place, item) for item in _held_by(value) if is_data_source(item) or hasattr(type(item), "__next__"))
         elif kind.__module__.startswith("keepstep."):
             return
-        elif is_a(value, *arrays.NNX_CLASSES) or (kind.__module__.startswith("flax.") and "jax" in sys.modules):
-            is_opaque = is_a(value, "flax.nnx.Object") and not is_a(value, "flax.nnx.Pytree")  # in older versions
+        elif isinstance_by_name(value, *arrays.NNX_CLASSES) or (kind.__module__.startswith("flax.") and "jax" in sys.modules):
+            is_opaque = isinstance_by_name(value, "flax.nnx.Object") and not isinstance_by_name(
+                value, "flax.nnx.Pytree"
+            )  # in older versions
             tree = sys.modules["flax.nnx"].state(value) if is_opaque else value
             for keys, leaf in sys.modules["jax"].tree.leaves_with_path(tree):
                 inner = place._replace(path=place.path + sys.modules["jax"].tree_util.keystr(keys))
                 self._kept.append(leaf)
                 if arrays.is_array(leaf):
-                    self._note(Kind.WEIGHT if is_a(value, *arrays.NNX_CLASSES) else Kind.ARRAY, inner, leaf, value)
+                    self._note(
+                        CandidateKind.WEIGHT if isinstance_by_name(value, *arrays.NNX_CLASSES) else CandidateKind.ARRAY, inner, leaf, value
+                    )
         else:
             yield from self._object(place, value)
 
-    def _object(self, place: Place, value: Any) -> Iterator[tuple[Place, Any]]:
+    def _object(self, place: CandidateLocation, value: Any) -> Iterator[tuple[CandidateLocation, Any]]:
         kind, fields = type(value), fields_of(value)
         names = {base.__name__ for base in kind.__mro__}
         files = user_files(kind)
@@ -164,32 +170,32 @@ class Walk:
             self._script.read(file)
         if names & {"Metric", "_BaseDataLoaderIter"}:
             return
-        if place.path in self._script.iterated and not (files or is_source(value)):  # such as a progress bar around a loader
-            yield from ((place, item) for item in fields.values() if is_source(item))
-        is_module = is_a(value, "torch.nn.Module")
+        if place.path in self._script.iterated and not (files or is_data_source(value)):  # such as a progress bar around a loader
+            yield from ((place, item) for item in fields.values() if is_data_source(item))
+        is_module = isinstance_by_name(value, "torch.nn.Module")
         if is_module:
             yield from self._module(place, fields)
-        elif is_a(value, "torch.optim.Optimizer") or (hasattr(kind, "apply_gradients") and hasattr(kind, "iterations")):
-            self._note(Kind.OPTIMIZER, place, value)
+        elif isinstance_by_name(value, "torch.optim.Optimizer") or (hasattr(kind, "apply_gradients") and hasattr(kind, "iterations")):
+            self._note(CandidateKind.OPTIMIZER, place, value)
             fields = {
                 key: item for key, item in fields.items() if key in ("optimizer", "optim", "param_groups") or (files and key != "state")
             }
-        elif is_a(value, "tf_keras.Model"):  # its counters of batches are variables that it does not track
+        elif isinstance_by_name(value, "tf_keras.Model"):  # its counters of batches are variables that it does not track
             tracked = sys.modules["tensorflow"].train.TrackableView.children(value)
             fields = {key: item for key, item in fields.items() if key in tracked or not arrays.is_variable(item)}
-        elif is_source(value):
+        elif is_data_source(value):
             fields = self._unsaved_of_loader(value, fields)
         elif "LRScheduler" in names or (hasattr(kind, "state_dict") and not files and not place.library):
-            self._note(Kind.STATEFUL, place, value)
+            self._note(CandidateKind.STATEFUL, place, value)
         plain = bool(files) or isinstance(value, SimpleNamespace | Namespace)
         holds_variables = bool(names & {"Layer", "Module", "Generator", "SeedGenerator"}) and not is_module
-        if plain or is_module or holds_variables or is_source(value) or hasattr(kind, "state_dict"):
+        if plain or is_module or holds_variables or is_data_source(value) or hasattr(kind, "state_dict"):
             own = is_module or holds_variables or hasattr(kind, "state_dict")
             for key, item in islice(fields.items(), LONG):
                 if not (type(item) in _EMPTY or key in _INTERNAL or (key.startswith("_") and "hook" in key) or key.startswith("_self_")):
                     path = f"{place.path}.{key}"
                     holder = place.holder if own and place.variable else path
-                    library = not plain and not is_source(value)
+                    library = not plain and not is_data_source(value)
                     yield place._replace(path=path, holder=holder, keys=(f".{key}",), library=library), item
 
     def _unsaved_of_loader(self, loader: Any, fields: dict[str, Any]) -> dict[str, Any]:
@@ -200,7 +206,7 @@ class Walk:
             self._kept += [*held, fields.get("generator"), *fields_of(fields.get("sampler")).values()]
         return {"dataset": fields.get("dataset")}
 
-    def _module(self, place: Place, fields: dict[str, Any]) -> Iterator[tuple[Place, Any]]:
+    def _module(self, place: CandidateLocation, fields: dict[str, Any]) -> Iterator[tuple[CandidateLocation, Any]]:
         for group in _MODULE_FIELDS:
             for key, item in fields.get(group, {}).items():
                 path = f"{place.path}[{key}]" if key.isdigit() else f"{place.path}.{key}"
@@ -209,7 +215,7 @@ class Walk:
                     yield inner._replace(holder=place.holder), item
                 elif item is not None:
                     self._kept.append(item)
-                    self._note(Kind.WEIGHT if group == "_parameters" else Kind.ARRAY, inner, item)
+                    self._note(CandidateKind.WEIGHT if group == "_parameters" else CandidateKind.ARRAY, inner, item)
 
 
 def fields_of(value: Any) -> dict[str, Any]:
@@ -219,8 +225,8 @@ def fields_of(value: Any) -> dict[str, Any]:
         return {}
 
 
-def is_source(value: Any) -> bool:
-    return is_a(value, "torch.utils.data.DataLoader", "keepstep.data.Batches")
+def is_data_source(value: Any) -> bool:
+    return isinstance_by_name(value, "torch.utils.data.DataLoader", "keepstep.data.Batches")
 
 
 def _held_by(iterator: Any) -> list[Any]:

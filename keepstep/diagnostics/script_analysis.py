@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from keepstep.common.script_loops import reads_steps
-from keepstep.common.user_code import Call
+from keepstep.common.user_code import UserFrame
 
 FILES, FILE_CHARS = 40, 200_000  # of the user's source that we read
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
@@ -23,7 +23,7 @@ _LOOPS = (ast.For, ast.While)
 _OVERWRITES = {"copy_", "zero_", "fill_", "normal_", "uniform_", "random_", "bernoulli_", "fill", "assign", "seed", "manual_seed"}
 
 
-class Script:
+class ScriptAnalysis:
     """Sets of keys, from all files that were read."""
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class Script:
         self._files: set[str] = set()
         self._has_innermost_loop = False
 
-    def read(self, file: str, calls: Sequence[Call] = ()) -> None:
+    def read(self, file: str, calls: Sequence[UserFrame] = ()) -> None:
         """Read a file once. Its ``calls`` lead to ``run.step``, innermost first."""
         if file not in self._files and len(self._files) < FILES:
             self._files.add(file)
@@ -61,13 +61,13 @@ class Script:
             if isinstance(node, _FUNCTIONS) and not _contains(node, lines):
                 self._read_function(node)
             elif isinstance(node, _FUNCTIONS):
-                self.carried |= _Effects(node.body).carried - _locals(list(ast.walk(node)))
+                self.carried |= _StatementEffects(node.body).carried - _locals(list(ast.walk(node)))
         for loop in loops:
-            effects = _Effects([loop])
+            effects = _StatementEffects([loop])
             self.carried |= effects.carried
             self.reset |= effects.constants
             if isinstance(loop, ast.For) and not self._skips_ahead(loop, variables):
-                self.iterated |= _iterated(loop.iter)
+                self.iterated |= _iterated_keys(loop.iter)
             if not self._has_innermost_loop:
                 self._has_innermost_loop = True
                 self.overwritten |= effects.overwritten
@@ -77,7 +77,7 @@ class Script:
             self.loaded |= _keys(function)
         elif function.name != "__init__":
             local = _locals(list(ast.walk(function)))
-            effects = _Effects(function.body)
+            effects = _StatementEffects(function.body)
             self.carried |= effects.carried - local
             self.overwritten |= (effects.overwritten & effects.in_place) - local  # an assignment may run only once
 
@@ -100,13 +100,13 @@ class Script:
         statements = (node for node in ast.walk(tree) if isinstance(node, ast.stmt) and node not in training)
         for node in sorted(statements, key=lambda node: node.lineno):
             targets, value = _assignment(node)
-            if isinstance(node, ast.Expr) and not _restores(node):
+            if isinstance(node, ast.Expr) and not _calls_restore(node):
                 targets, value = [_key(node.value)], node.value  # as in generator.manual_seed(run.steps)
             elif isinstance(node, ast.For) and node not in loops:  # it fast-forwards a scheduler or an iterator
                 targets, value = [key for statement in node.body for key in _keys(statement)], node.iter
             if value is not None and self._mentions_steps(value, variables):
                 self.from_steps.update(filter(None, targets))
-            elif value is not None and (_restores(value) or self.from_restore & _keys(value)):
+            elif value is not None and (_calls_restore(value) or self.from_restore & _keys(value)):
                 self.from_restore.update(filter(None, targets))
 
     def _mentions_steps(self, code: ast.AST, variables: Mapping[str, Any]) -> bool:
@@ -119,7 +119,7 @@ class Script:
         return any(self._mentions_steps(node, variables) or self.from_restore & _keys(node) for node in (loop.iter, *skips))
 
 
-class _Effects:
+class _StatementEffects:
     """What one pass through some statements does to the keys that it sets."""
 
     def __init__(self, body: Iterable[ast.AST]) -> None:
@@ -144,12 +144,12 @@ class _Effects:
             elif not isinstance(node, (*_FUNCTIONS, ast.ClassDef, ast.Lambda)):
                 self._read(ast.iter_child_nodes(node), guards)
                 targets, value = _assignment(node)
-                if isinstance(node, ast.Assign) and _fetches(node.value):  # a new batch, whatever the old one was
+                if isinstance(node, ast.Assign) and _is_fetch(node.value):  # a new batch, whatever the old one was
                     self._set(targets, set(), None if guards is None else set())
                 elif value is not None:
                     self._set(targets, _keys(value), guards)
                     self.constants.update(targets if isinstance(value, ast.Constant) and not isinstance(node, ast.AugAssign) else ())
-                if (change := _in_place(node)) is not None:
+                if (change := _find_in_place_change(node)) is not None:
                     key, read = change
                     owner = self._aliases.get(key, key)
                     self.in_place.add(owner)
@@ -206,13 +206,13 @@ def _assignment(node: ast.AST) -> tuple[list[str], ast.AST | None]:
     return (_targets(node.target), node) if isinstance(node, ast.AugAssign) else ([], None)
 
 
-def _fetches(value: ast.AST) -> bool:
+def _is_fetch(value: ast.AST) -> bool:
     """Whether this is ``next(...)``, or a tuple with it as in ``batch, self.upcoming = self.upcoming, next(batches)``."""
     items = value.elts if isinstance(value, ast.Tuple) else [value]
     return any(isinstance(item, ast.Call) and _key(item.func) == "next" for item in items)
 
 
-def _in_place(node: ast.AST) -> tuple[str, set[str]] | None:
+def _find_in_place_change(node: ast.AST) -> tuple[str, set[str]] | None:
     """Return (the key that an operation changes in place, the keys that it reads), or None."""
     if isinstance(node, ast.AugAssign):
         return _key(node.target), _keys(node)
@@ -261,7 +261,7 @@ def _keys(tree: ast.AST | None) -> set[str]:
     return found - {""}
 
 
-def _restores(code: ast.AST) -> bool:
+def _calls_restore(code: ast.AST) -> bool:
     return any(isinstance(node, ast.Call) and _key(node.func) == ".restore" for node in ast.walk(code))
 
 
@@ -276,8 +276,8 @@ def _loops_around(tree: ast.AST, line: int) -> list[ast.For | ast.While]:
     return loops
 
 
-def _iterated(source: ast.AST) -> set[str]:
+def _iterated_keys(source: ast.AST) -> set[str]:
     """Return the keys that a loop over ``source`` runs through."""
     if not isinstance(source, ast.Call):
         return {_key(source)}
-    return set() if _key(source.func) in ("range", "len") else {key for argument in source.args for key in _iterated(argument)}
+    return set() if _key(source.func) in ("range", "len") else {key for argument in source.args for key in _iterated_keys(argument)}

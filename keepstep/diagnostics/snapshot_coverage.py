@@ -10,15 +10,15 @@ from itertools import accumulate, islice
 from typing import Any
 
 from keepstep.state import arrays
-from keepstep.state.elastic import same
+from keepstep.state.elastic import trees_equal
 from keepstep.state.sequences import NUMBERS, STACKED
-from keepstep.state.tree import Packed, is_torch
+from keepstep.state.tree import PackedArrays, is_torch_tensor
 
 LONGEST = 10_000  # items of one list or dict that we look at
 COMPARED = 2048  # saved arrays that we read in one check
 
 
-class Saved:
+class SavedStateIndex:
     """An index of state trees. It refers to live arrays, so drop it before training continues."""
 
     def __init__(self, trees: Collection[Any]) -> None:
@@ -38,21 +38,21 @@ class Saved:
     def _by_size(self) -> dict[int, list[Any]]:
         found = defaultdict(list)
         for array in self._arrays.values():
-            found[arrays.size(array)].append(array)
+            found[arrays.local_size(array)].append(array)
         return found
 
     @cached_property
     def _spans(self) -> list[tuple[str, int, int]]:
-        return sorted(span for span in map(arrays.span, self._arrays.values()) if span and span[1] < span[2])
+        return sorted(span for span in map(arrays.memory_span, self._arrays.values()) if span and span[1] < span[2])
 
     @cached_property
     def _reach(self) -> list[tuple[str, int]]:
         return list(accumulate(((device, end) for device, _, end in self._spans), max))
 
     def shares_memory(self, array: Any) -> bool:
-        if is_torch(array) and id(arrays.local(array)) in self._arrays:
+        if is_torch_tensor(array) and id(arrays.local_shard(array)) in self._arrays:
             return True
-        if (span := arrays.span(array)) is None:
+        if (span := arrays.memory_span(array)) is None:
             return False
         device, start, end = span
         before = bisect_left(self._spans, (device, end, 0))
@@ -60,32 +60,34 @@ class Saved:
 
     def has_values(self, array: Any) -> bool:
         """Whether a saved array has the same values. It may be more precise, as master weights are."""
-        values = arrays.sample(array)
-        for other in self._by_size.get(arrays.size(array), ()):
+        values = arrays.sample_values(array)
+        for other in self._by_size.get(arrays.local_size(array), ()):
             if id(other) not in self._samples:
                 if len(self._samples) == COMPARED:
                     return True  # no warning without evidence
-                self._samples[id(other)] = arrays.sample(other)
+                self._samples[id(other)] = arrays.sample_values(other)
             theirs = self._samples[id(other)]
-            if theirs is not None and is_torch(array) and array.is_floating_point():
-                theirs = arrays.local(array).new_tensor(theirs, device="cpu").double().numpy()
-            if arrays.equal(values, theirs):
+            if theirs is not None and is_torch_tensor(array) and array.is_floating_point():
+                theirs = arrays.local_shard(array).new_tensor(theirs, device="cpu").double().numpy()
+            if arrays.samples_equal(values, theirs):
                 return True
         return values is not None and values.size == 1 and self.has_number("", values.item())
 
     def has_number(self, key: str, value: Any) -> bool:
         """Whether the value is saved under that key, or under any if ``key`` is empty."""
         return (key, value) in self._numbers or (
-            not key and any(arrays.equal(arrays.sample(one), [value]) for one in self._by_size[1][:64])
+            not key and any(arrays.samples_equal(arrays.sample_values(one), [value]) for one in self._by_size[1][:64])
         )
 
     def has_tree(self, tree: Any) -> bool:
-        return any(same(tree, node) for node in (self._by_size[arrays.size(tree)] if arrays.is_array(tree) else self._containers))
+        return any(
+            trees_equal(tree, node) for node in (self._by_size[arrays.local_size(tree)] if arrays.is_array(tree) else self._containers)
+        )
 
 
 def _nodes(key: str, node: Any) -> Iterator[tuple[str, Any]]:
     """Yield each node with the name under which it stands."""
-    node = node.unpack() if type(node) is Packed else node
+    node = node.unpack() if type(node) is PackedArrays else node
     yield key, node
     if isinstance(node, dict):
         for name, item in islice(node.items(), LONGEST):

@@ -14,10 +14,10 @@ from typing import Any
 
 from keepstep.common.user_code import find_calls
 from keepstep.diagnostics import advice
-from keepstep.diagnostics.object_walk import Found, Kind, Walk
-from keepstep.diagnostics.rule import Look, Mark, Trees, mark_of
-from keepstep.diagnostics.script_analysis import Script
-from keepstep.frameworks.base import Adapter
+from keepstep.diagnostics.object_walk import CandidateKind, ObjectWalker, StateCandidate
+from keepstep.diagnostics.rule import ObjectMark, SnapshotTrees, StateInspection, mark_object
+from keepstep.diagnostics.script_analysis import ScriptAnalysis
+from keepstep.frameworks.base import FrameworkAdapter
 
 LONGEST_GAP_S = 600.0  # between two looks
 LARGE = 3000  # objects in a walk; with more, we look less often
@@ -25,17 +25,17 @@ EXTRA_LOOKS = 8  # for new optimizers; a script may create one at every step
 MAX_WARNINGS = 8
 
 
-class Watch:
+class UnsavedStateWatch:
     """Watches one training. ``warn`` takes a key and a text. ``step`` is the restored step.
 
     ``in_place`` names the plain parts that a restart fills in place. It may shrink."""
 
-    def __init__(self, framework: Adapter, warn: Callable[[str, str], None], step: int, in_place: Collection[str] = ()) -> None:
+    def __init__(self, framework: FrameworkAdapter, warn: Callable[[str, str], None], step: int, in_place: Collection[str] = ()) -> None:
         self._framework, self._warn, self._start, self._in_place = framework, warn, step, in_place
         self.owners: list[Any] | None = None  # objects whose attributes a callback of ours saves; None in a plain loop
         self._step = step  # the newest finished one
-        self._script = Script()
-        self._marks: dict[str, Mark] = {}
+        self._script = ScriptAnalysis()
+        self._marks: dict[str, ObjectMark] = {}
         self._looked, self._looked_at, self._next = 0, 0.0, 0
         self._first = step + (2 if step else 1)  # a restart's first step has no time to lose
         self._optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # with the first step that each trained
@@ -52,7 +52,7 @@ class Watch:
                 if self._extra_looks and not self._new_optimizer:
                     self._new_optimizer, self._extra_looks = True, self._extra_looks - 1
 
-    def look_if_due(self, step: int, parts: dict[str, Any], trees: Trees | None) -> None:
+    def look_if_due(self, step: int, parts: dict[str, Any], trees: SnapshotTrees | None) -> None:
         """Call it at each step: with the trees of its snapshot, if it has one, and then without. It never raises."""
         if step < self._first or step == self._looked or (self._looked and (trees is None or not self._is_due(step))):
             return
@@ -75,9 +75,9 @@ class Watch:
         unique = {(name, id(value)): (name, value) for scope in scopes for name, value in list(scope.items()) if not name.startswith("__")}
         return list(unique.values())
 
-    def _look(self, step: int, parts: dict[str, Any], trees: Trees | None) -> None:
+    def _look(self, step: int, parts: dict[str, Any], trees: SnapshotTrees | None) -> None:
         variables = self._variables()
-        walk = Walk(self._script, in_trainer=self.owners is not None)
+        walk = ObjectWalker(self._script, in_trainer=self.owners is not None)
         walk.parts(parts, self.owners or ())
         walk.variables(variables)
         seen = {id(found.value) for found in walk.found}
@@ -87,20 +87,20 @@ class Watch:
         walk.variables((type(one).__name__, one) for one in hidden)
         self._next = self._start + (step - self._start) * (2 if len(walk) < LARGE else 16) if self._looked else 0
         listed = self._framework.saved_variables(parts)
-        look = Look(self._script, walk, parts, trees, {id(variable) for variable in listed}, self._in_place)
+        look = StateInspection(self._script, walk, parts, trees, {id(variable) for variable in listed}, self._in_place)
         before, self._marks, lost = self._marks, {}, []
         for found in look.candidates():
-            self._marks[found.place.path] = now = mark_of(found)
+            self._marks[found.place.path] = now = mark_object(found)
             if trees is not None and self._is_lost(look, found, before.get(found.place.path), now, step):
                 lost.append(found)
         self._new_optimizer &= trees is None
-        for key, text in advice.warnings(lost, parts, step):
+        for key, text in advice.build_warnings(lost, parts, step):
             if key not in self._warned and len(self._warned) < MAX_WARNINGS:
                 self._warned.add(key)
                 self._warn(key, text)
 
-    def _is_lost(self, look: Look, found: Found, before: Mark | None, now: Mark, step: int) -> bool:
-        if found.kind is Kind.OPTIMIZER and found.value in self._optimizers:  # we saw it train
+    def _is_lost(self, look: StateInspection, found: StateCandidate, before: ObjectMark | None, now: ObjectMark, step: int) -> bool:
+        if found.kind is CandidateKind.OPTIMIZER and found.value in self._optimizers:  # we saw it train
             place = found.place
             is_new = before is None or before.owner() is not found.value
             is_attribute = place.path != place.variable and not place.library  # a method may create one at each step

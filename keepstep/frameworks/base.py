@@ -10,19 +10,19 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from keepstep.state.hyperparameters import Settings
+from keepstep.state.hyperparameters import PartHyperparameters
 
 if TYPE_CHECKING:
-    from keepstep.common.network.agreement import Store
-    from keepstep.frameworks.exposed_communication import Event
+    from keepstep.common.network.agreement import KeyValueStore
+    from keepstep.frameworks.exposed_communication import TraceEvent
     from keepstep.protocol.rank_config import RankConfig
     from keepstep.reasons import EventReason
-    from keepstep.snapshot.async_copy.mutation_guard import Owned
-    from keepstep.state.rank_local import OwnState
-    from keepstep.verification.sketch import Selection
+    from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
+    from keepstep.state.rank_local import RankLocalState
+    from keepstep.verification.sketch import LeafSelector
 
 
-class Adapter(ABC):
+class FrameworkAdapter(ABC):
     """What ``keepstep.Run`` needs from a framework.
 
     A subclass implements the abstract methods. The defaults of the others suit a framework that
@@ -31,7 +31,7 @@ class Adapter(ABC):
 
     device: Any = None  # becomes ``run.device``
     strategy: Any = None  # becomes ``run.strategy``
-    store: Store | None = None  # where ranks agree on snapshots; None: each rank decides alone
+    store: KeyValueStore | None = None  # where ranks agree on snapshots; None: each rank decides alone
     queue: DeviceQueue | None = None  # set it if the host runs ahead of its device
     can_reapply = False  # it implements ``reapply``
     may_profile = False  # a trial may call ``trace_operations`` in this rank
@@ -40,7 +40,7 @@ class Adapter(ABC):
 
     @classmethod
     @abstractmethod
-    def join(cls, environment: RankConfig) -> Adapter:
+    def join(cls, environment: RankConfig) -> FrameworkAdapter:
         """Join the group of ranks, and return the adapter. ``keepstep.start`` calls it.
 
         With more than one rank, MASTER_ADDR and MASTER_PORT say where rank 0 meets the others.
@@ -67,7 +67,7 @@ class Adapter(ABC):
         """
 
     @abstractmethod
-    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
         """Return the state that all ranks share, and this rank's own, for a snapshot between steps.
 
         Live arrays are fine: they are copied before they change. Of the rank's state, fill at
@@ -75,7 +75,7 @@ class Adapter(ABC):
         """
 
     @abstractmethod
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
+    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState) -> dict[str, Any]:
         """Put the states that ``capture`` returned into the parts, and return the parts.
 
         Return a new object for a part that cannot change in place. In ``shared`` and
@@ -90,12 +90,12 @@ class Adapter(ABC):
         ``names`` is empty unless this rank is new, because the job now has more ranks.
         """
 
-    def settings(self, parts: dict[str, Any]) -> Settings:
+    def settings(self, parts: dict[str, Any]) -> PartHyperparameters:
         """Return settings such as the learning rate, as the script made them.
 
         ``restore`` calls it before ``apply``, so that changed settings can win over saved ones.
         """
-        return Settings(parts)
+        return PartHyperparameters(parts)
 
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
         """Return what each part needs to load its saved state, such as tensor names and shapes.
@@ -147,11 +147,11 @@ class Adapter(ABC):
 
     # -- copying large states of torch tensors during the next step
 
-    def steady(self, parts: dict[str, Any]) -> Owned | None:
+    def steady(self, parts: dict[str, Any]) -> OptimizerTensors | None:
         """Return the tensors that only an optimizer's update should change, if there are any."""
         return None
 
-    def announce(self, gate: Gate) -> ExitStack | None:
+    def announce(self, gate: CopyGate) -> ExitStack | None:
         """Call the gate before each known change to steady tensors, until the result is closed.
 
         Return None if that is impossible. Then copies must block.
@@ -168,7 +168,7 @@ class Adapter(ABC):
         """Return the live objects that ``capture`` copies, so that we need not compare values."""
         return ()
 
-    def choose_samples(self, name: str, part: Any) -> Selection | None:
+    def choose_samples(self, name: str, part: Any) -> LeafSelector | None:
         """Return a fast function that lists the values of this part for a sketch.
 
         With None, KeepStep takes them from the part's ``state_dict`` or its tree. It asks after a
@@ -219,7 +219,7 @@ class Adapter(ABC):
         """Add an event named STEP_MARK to the trace."""
         return nullcontext()
 
-    def events(self, file: Path) -> Iterable[Event]:
+    def events(self, file: Path) -> Iterable[TraceEvent]:
         """Read the marks and the operations from the trace."""
         return ()
 
@@ -257,7 +257,7 @@ class DeviceQueue(Protocol):
         """Start to copy a metric's value without waiting. Return None to have it read at once."""
 
 
-class Gate(Protocol):
+class CopyGate(Protocol):
     """Protects a copy that runs in the background. Any thread may call it."""
 
     @property
@@ -271,11 +271,11 @@ class Gate(Protocol):
         """Return once no other thread uses the device."""
 
 
-class Prepared(NamedTuple):
+class PreparedAllReduce(NamedTuple):
     """An all-reduce that is ready to run."""
 
     run: Callable[[], Any]  # sums the array over all ranks, and waits for the result
     read: Callable[[Any], Any]  # converts that result to NumPy
 
 
-AllReduce = Callable[[Any], Prepared]  # puts a float32 vector on this rank's devices
+AllReduce = Callable[[Any], PreparedAllReduce]  # puts a float32 vector on this rank's devices

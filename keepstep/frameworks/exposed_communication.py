@@ -15,10 +15,10 @@ HOST, GPU, STREAM = "/host:CPU", "/device:GPU", "Stream"  # how the planes and l
 _COLLECTIVE = re.compile(
     r"\b[nr]ccl|^(?!.*fusion)(collective|(ragged.)?all.?(reduce|gather|to.all)|reduce.scatter|p(sum|max|min|permute|broadcast))", re.I
 )
-Span = tuple[float, float]
+TraceSpan = tuple[float, float]
 
 
-class Event(NamedTuple):
+class TraceEvent(NamedTuple):
     """An operation or a step. ``device``: the whole CPU counts as one. ``lane``: a thread or stream. Times are nanoseconds."""
 
     device: str
@@ -28,10 +28,10 @@ class Event(NamedTuple):
     end: float
 
 
-def exposed_share(events: Iterable[Event]) -> float | None:
+def exposed_share(events: Iterable[TraceEvent]) -> float | None:
     """Return the share of the marked steps, as the mean over the devices that run collectives. None if the steps show none."""
-    steps: list[Span] = []
-    devices: dict[str, list[Event]] = defaultdict(list)
+    steps: list[TraceSpan] = []
+    devices: dict[str, list[TraceEvent]] = defaultdict(list)
     for event in events:
         if event.name == STEP_MARK:
             steps.append((event.start, event.end))
@@ -39,25 +39,25 @@ def exposed_share(events: Iterable[Event]) -> float | None:
             devices[event.device].append(event)
     exposed = []
     for operations in devices.values():
-        collectives = _within(steps, [each for each in operations if _COLLECTIVE.search(each.name)])
-        computing = _within(steps, [each for each in _innermost(operations) if not _COLLECTIVE.search(each.name)])
+        collectives = _clip_to_steps(steps, [each for each in operations if _COLLECTIVE.search(each.name)])
+        computing = _clip_to_steps(steps, [each for each in _keep_innermost(operations) if not _COLLECTIVE.search(each.name)])
         if collectives:
-            exposed.append(_length(collectives + computing) - _length(computing))
-    return fmean(exposed) / _length(steps) if exposed else None
+            exposed.append(_covered_time(collectives + computing) - _covered_time(computing))
+    return fmean(exposed) / _covered_time(steps) if exposed else None
 
 
-def _innermost(operations: Sequence[Event]) -> list[Event]:
+def _keep_innermost(operations: Sequence[TraceEvent]) -> list[TraceEvent]:
     """Leave out loops and calls. They last as long as the collectives inside them."""
     ordered = sorted(operations, key=lambda each: (each.lane, each.start, -each.end))
     return [each for each, following in pairwise(ordered) if each.lane != following.lane or following.end > each.end] + ordered[-1:]
 
 
-def _within(steps: Sequence[Span], operations: Sequence[Event]) -> list[Span]:
+def _clip_to_steps(steps: Sequence[TraceSpan], operations: Sequence[TraceEvent]) -> list[TraceSpan]:
     cut = ((max(start, each.start), min(end, each.end)) for start, end in steps for each in operations)
     return [(start, end) for start, end in cut if start < end]
 
 
-def _length(spans: Sequence[Span]) -> float:
+def _covered_time(spans: Sequence[TraceSpan]) -> float:
     """Return the time that at least one span covers."""
     total, reached = 0.0, float("-inf")
     for start, end in sorted(spans):

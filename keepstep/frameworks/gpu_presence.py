@@ -16,10 +16,10 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from keepstep.accelerators.error_texts import NODE_LACKS_GPUS, Fault
+from keepstep.accelerators.error_texts import NODE_LACKS_GPUS, GpuFault
 from keepstep.accelerators.faults import find_fault
-from keepstep.accelerators.vendors import VENDORS, VISIBILITY, Vendor
-from keepstep.frameworks.registry import BASES, base_of
+from keepstep.accelerators.vendors import VENDORS, VISIBILITY, GpuVendor
+from keepstep.frameworks.registry import BASES, base_framework
 
 GIVEN = "KEEPSTEP_GPUS"
 DRIVER_S = 60.0  # without persistence mode, a healthy driver needs seconds for each GPU
@@ -35,38 +35,38 @@ class GpusMissing(RuntimeError):
     """The framework sees fewer GPUs than the rank was given."""
 
 
-class Given(NamedTuple):
+class GpuAssignment(NamedTuple):
     """The GPUs of a job on one node. ``visible``: the variables that list them, before the job's ``env`` and its script change any."""
 
     gpus: int
     visible: dict[str, str]
 
 
-def given_variable(gpus: int, env: Mapping[str, str]) -> dict[str, str]:
+def encode_gpu_assignment(gpus: int, env: Mapping[str, str]) -> dict[str, str]:
     """Return the variable from which ranks learn what they were given."""
-    return {GIVEN: json.dumps(Given(gpus, _visible(env)))} if gpus else {}
+    return {GIVEN: json.dumps(GpuAssignment(gpus, _visibility_variables(env)))} if gpus else {}
 
 
-def given_gpus() -> Given | None:
+def read_gpu_assignment() -> GpuAssignment | None:
     """Return None in a job without GPUs, and in a process that is not a rank, such as a launcher or a data loader's worker."""
     in_rank = GIVEN in os.environ and "KEEPSTEP_SHM" in os.environ and multiprocessing.parent_process() is None
-    return Given(*json.loads(os.environ[GIVEN])) if in_rank else None
+    return GpuAssignment(*json.loads(os.environ[GIVEN])) if in_rank else None
 
 
-def _visible(env: Mapping[str, str]) -> dict[str, str]:
+def _visibility_variables(env: Mapping[str, str]) -> dict[str, str]:
     return {name: env[name] for name in VISIBILITY if name in env}
 
 
 def require_gpus(framework: str, seen: int, reason: Callable[[], str] = str, shares: int = 1) -> None:
     """Raise GpusMissing if the framework sees too few GPUs. ``reason``: its own words for that. ``shares``: it takes 1/shares of them."""
-    given = given_gpus()
+    given = read_gpu_assignment()
     if given is None or seen >= max(1, given.gpus // shares):
         return
-    chosen = {name: value for name, value in _visible(os.environ).items() if value != given.visible.get(name)}
+    chosen = {name: value for name, value in _visibility_variables(os.environ).items() if value != given.visible.get(name)}
     if chosen and (seen or any(value.strip() in ("", "-1") for value in chosen.values())):  # the user wants fewer GPUs, or none
         return
     sees = f"{framework} sees {seen} GPUs, but resources.gpus_per_node is {given.gpus}"
-    if problem := node_problem():
+    if problem := find_node_problem():
         raise GpusMissing(f"{problem}. {sees}")
     if seen or not _trains_with(framework):  # it leaves some out, or only loads data for another framework
         return
@@ -79,30 +79,30 @@ def require_gpus(framework: str, seen: int, reason: Callable[[], str] = str, sha
 def _trains_with(title: str) -> bool:
     """Return whether the job names this framework, or the script has started its run with it."""
     name, row = next((name, row) for name, row in BASES.items() if row.title == title)
-    return base_of(os.environ.get("KEEPSTEP_FRAMEWORK") or name) == name or str(row.adapter).partition(":")[0] in sys.modules
+    return base_framework(os.environ.get("KEEPSTEP_FRAMEWORK") or name) == name or str(row.adapter).partition(":")[0] in sys.modules
 
 
-def node_problem() -> str:
+def find_node_problem() -> str:
     """Return why the node does not provide the rank's GPUs. Empty if it does, or has no driver."""
-    given = given_gpus()
+    given = read_gpu_assignment()
     if given is None or not (answers := _ask_drivers()):
         return ""
     if counts := [int(answer) for answer in answers if answer.isdecimal()]:
         return f"{NODE_LACKS_GPUS}: it finds only {max(counts)} of {given.gpus} GPUs" if max(counts) < given.gpus else ""
     found = find_fault(f"CUDA {answers[0]}")
-    of_the_job = found is not None and found.fault is Fault.USER and not answers[0].startswith(NO_DEVICE)  # its own libraries
+    of_the_job = found is not None and found.fault is GpuFault.USER and not answers[0].startswith(NO_DEVICE)  # its own libraries
     return "" if of_the_job else f"{NODE_LACKS_GPUS} with {answers[0]}"
 
 
 @cache
 def _ask_drivers() -> list[str]:
-    given = given_gpus()
+    given = read_gpu_assignment()
     assert given is not None
     env = {name: value for name, value in os.environ.items() if name not in VISIBILITY} | given.visible
     return [answer for vendor in VENDORS if (answer := _ask(vendor, env))]
 
 
-def _ask(vendor: Vendor, env: dict[str, str]) -> str:
+def _ask(vendor: GpuVendor, env: dict[str, str]) -> str:
     library, *functions = vendor.driver
     loaded = re.search(rf"/\S*/{re.escape(library)}\S*$", Path("/proc/self/maps").read_text(errors="replace"), re.MULTILINE)
     program = Path(__file__).parents[1] / "accelerators" / "driver_probe.py"

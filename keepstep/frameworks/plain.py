@@ -9,56 +9,58 @@ import sys
 from collections.abc import Collection
 from typing import Any
 
-from keepstep.frameworks.base import Adapter
+from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.state.in_place import filled, is_tree
+from keepstep.state.in_place import fill_in_place, is_tree
 from keepstep.state.parts import (
     capture_part,
-    derive_generators,
-    derive_random,
-    load_into,
-    random_state,
+    get_random_state,
+    reseed_generators,
+    reseed_global_generators,
+    restore_part,
     set_random_state,
 )
-from keepstep.state.rank_local import OwnState
-from keepstep.state.sequences import Convert, unchanged
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.sequences import NodeConverter, identity
 from keepstep.state.tree import StateError
 
 
-class Plain(Adapter):
+class PlainAdapter(FrameworkAdapter):
     """The adapter for code without a known framework. ``device`` and ``strategy`` are None."""
 
-    to_node: Convert = staticmethod(unchanged)  # for the arrays of a subclass's framework
-    from_node: Convert = staticmethod(unchanged)
+    to_node: NodeConverter = staticmethod(identity)  # for the arrays of a subclass's framework
+    from_node: NodeConverter = staticmethod(identity)
 
     @classmethod
-    def join(cls, environment: RankConfig) -> Plain:
+    def join(cls, environment: RankConfig) -> PlainAdapter:
         return cls()
 
     def begin(self, parts: dict[str, Any]) -> None:
         for name, part in parts.items():
-            refuse(name, part)
+            refuse_unsupported_part(name, part)
 
-    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
         """Return (state that is equal on all ranks, state of this rank)."""
-        return {}, OwnState({name: capture_part(part, self.to_node) for name, part in parts.items()}, random_state())
+        return {}, RankLocalState({name: capture_part(part, self.to_node) for name, part in parts.items()}, get_random_state())
 
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
+    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState) -> dict[str, Any]:
         """Restore the state and return the parts. A plain tree is replaced by the saved one."""
         restored = {}
         for name, part in parts.items():
             state = own.parts[name]
-            restored[name] = load_into(part, filled(state, part, own.replaced.get(name, ())) if is_tree(part) else state, self.from_node)
+            restored[name] = restore_part(
+                part, fill_in_place(state, part, own.replaced.get(name, ())) if is_tree(part) else state, self.from_node
+            )
         set_random_state(own.random)
         return restored
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
         """Reseed the random generators ``names`` (global ones or parts) for ``rank``, so that a new rank differs from the saved ones."""
-        derive_random(names, rank)
-        derive_generators(names, parts, rank)
+        reseed_global_generators(names, rank)
+        reseed_generators(names, parts, rank)
 
 
-def refuse(name: str, part: Any) -> None:
+def refuse_unsupported_part(name: str, part: Any) -> None:
     """Raise StateError for a DataLoader that cannot save its position, and for Keras objects that we cannot save."""
     if any(kind.__module__.startswith("keras.") for kind in type(part).__mro__):
         refuse_keras_backend(f"restore: {name}")

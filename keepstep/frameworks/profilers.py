@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from keepstep.patches.patch import Patch
+from keepstep.patches.patch import LibraryPatch
 
 
 @contextmanager
-def stopping_before(patch: Patch, stop: Callable[[], None], starts: Iterable[tuple[Any, str]]) -> Iterator[None]:
+def stop_before_profilers(patch: LibraryPatch, stop: Callable[[], None], starts: Iterable[tuple[Any, str]]) -> Iterator[None]:
     """Call ``stop`` before each function in ``starts``, given as (owner, name). Raises RuntimeError if the patch is off."""
 
     def stop_first(start: Any, /, *args: Any, **options: Any) -> Any:

@@ -10,11 +10,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from keepstep.frameworks.base import Adapter
+    from keepstep.frameworks.base import FrameworkAdapter
 
 
 @dataclass(frozen=True)
-class Strategy:
+class StrategySpec:
     """How the ranks of a job work together."""
 
     name: str | None
@@ -53,9 +53,9 @@ class BottleneckAdvice:
 class FrameworkSpec:
     """A row. Only ``strategies`` is required."""
 
-    strategies: tuple[Strategy, ...]  # the default first
+    strategies: tuple[StrategySpec, ...]  # the default first
     title: str = ""  # its name in a sentence
-    adapter: str | None = None  # "module:class" of an ``Adapter``
+    adapter: str | None = None  # "module:class" of an ``FrameworkAdapter``
     module: str | None = None  # a script that has imported it uses this framework
     implied_by: tuple[str, ...] = ()  # libraries that suggest it, if a script imports no framework
     extra: str | None = None  # keepstep[extra] installs it
@@ -91,7 +91,7 @@ ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
 _MEASURE_IN_TRIAL = "Run `keepstep study preflight`, which measures it in a short trial. If that cannot, run `keepstep profile`."
 
 
-def tf_config(peers: Sequence[str], rank: int, roles: Sequence[str] = ()) -> dict[str, str]:
+def tf_config_variables(peers: Sequence[str], rank: int, roles: Sequence[str] = ()) -> dict[str, str]:
     roles = roles or ["worker"] * len(peers)
     cluster = {name: [peer for peer, role in zip(peers, roles, strict=True) if role == name] for name in dict.fromkeys(roles)}
     return {"TF_CONFIG": json.dumps({"cluster": cluster, "task": {"type": roles[rank], "index": roles[:rank].count(roles[rank])}})}
@@ -103,9 +103,9 @@ def jax_variables(peers: Sequence[str], rank: int, roles: Sequence[str]) -> dict
 
 BASES = {
     "pytorch": FrameworkSpec(
-        strategies=(Strategy("ddp", rank_per_gpu=True, always_distributed=True), Strategy("auto", rank_per_gpu=True)),
+        strategies=(StrategySpec("ddp", rank_per_gpu=True, always_distributed=True), StrategySpec("auto", rank_per_gpu=True)),
         title="PyTorch",
-        adapter="keepstep.frameworks.pytorch.adapter:Torch",
+        adapter="keepstep.frameworks.pytorch.adapter:TorchAdapter",
         module="torch",
         implied_by=(
             "accelerate",
@@ -171,18 +171,18 @@ BASES = {
     ),
     "tensorflow": FrameworkSpec(
         strategies=(
-            Strategy("mirrored", one_process=True),
-            Strategy("multi_worker_mirrored", peer_variables=tf_config, caveat=FIT_CAVEAT),
-            Strategy(
+            StrategySpec("mirrored", one_process=True),
+            StrategySpec("multi_worker_mirrored", peer_variables=tf_config_variables, caveat=FIT_CAVEAT),
+            StrategySpec(
                 "parameter_server",
-                peer_variables=tf_config,
+                peer_variables=tf_config_variables,
                 has_roles=True,
                 caveat=FIT_CAVEAT,
-                adapter="keepstep.frameworks.tensorflow.parameter_server:ParameterServer",
+                adapter="keepstep.frameworks.tensorflow.parameter_server:ParameterServerAdapter",
             ),
         ),
         title="TensorFlow",
-        adapter="keepstep.frameworks.tensorflow.adapter:TensorFlow",
+        adapter="keepstep.frameworks.tensorflow.adapter:TensorFlowAdapter",
         module="tensorflow",
         implied_by=("keras", "tf_keras"),
         extra="tensorflow",
@@ -206,9 +206,9 @@ BASES = {
         ),
     ),
     "jax": FrameworkSpec(
-        strategies=(Strategy("data_parallel", peer_variables=jax_variables),),
+        strategies=(StrategySpec("data_parallel", peer_variables=jax_variables),),
         title="JAX",
-        adapter="keepstep.frameworks.jax.adapter:Jax",
+        adapter="keepstep.frameworks.jax.adapter:JaxAdapter",
         module="jax",
         implied_by=("flax", "optax"),
         extra="jax",
@@ -231,7 +231,7 @@ BASES = {
         ),
         advice=BottleneckAdvice(measure_communication=_MEASURE_IN_TRIAL),
     ),
-    "plain": FrameworkSpec(strategies=(Strategy(None),), adapter="keepstep.frameworks.plain:Plain"),
+    "plain": FrameworkSpec(strategies=(StrategySpec(None),), adapter="keepstep.frameworks.plain:PlainAdapter"),
 }
 _TRAINER = replace(BASES["pytorch"], base="pytorch")
 FRAMEWORKS = BASES | {
@@ -248,12 +248,12 @@ WARMABLE = tuple(name for name, row in BASES.items() if row.preload)  # a node c
 LOST_PEER_ABORTS = tuple(text for row in BASES.values() for text in row.errors.lost_peer_aborts)
 
 
-def base_of(framework: str) -> str:
+def base_framework(framework: str) -> str:
     """Return the framework that a trainer runs on, or else the given one."""
     return FRAMEWORKS[framework].base or framework
 
 
-def strategy_of(framework: str, name: str | None) -> Strategy:
+def find_strategy(framework: str, name: str | None) -> StrategySpec:
     """Return the framework's strategy with that name, else its default."""
     strategies = FRAMEWORKS[framework].strategies
     return next((strategy for strategy in strategies if strategy.name == name), strategies[0])
@@ -266,28 +266,28 @@ def sharing_caveat(framework: str, ranks: int, gpus: int) -> str:
     return f"resources.processes_per_node = {ranks} is more than gpus_per_node = {gpus}, so ranks share a GPU. {advice}"
 
 
-def adapter_of(name: str | None, strategy: str | None) -> type[Adapter]:
+def load_adapter_class(name: str | None, strategy: str | None) -> type[FrameworkAdapter]:
     """Return the adapter of ``name``, else of the framework that the script has imported. Raises ValueError for another name."""
     known = {framework: row for framework, row in FRAMEWORKS.items() if row.adapter is not None}
     if name in (None, "plain"):
         name = next((framework for framework, row in known.items() if row.module in sys.modules), "plain")
     if name not in known:
-        raise ValueError(f"framework: {name!r} is not known; use {one_of(known)}")
-    chosen = strategy_of(name, strategy)
+        raise ValueError(f"framework: {name!r} is not known; use {format_choices(known)}")
+    chosen = find_strategy(name, strategy)
     module, _, kind = str(chosen.adapter or known[name].adapter).partition(":")
-    adapter: type[Adapter] = getattr(import_module(module), kind)
+    adapter: type[FrameworkAdapter] = getattr(import_module(module), kind)
     return adapter
 
 
-def framework_of(strategy: str) -> str:
+def framework_of_strategy(strategy: str) -> str:
     """Return the framework that has this strategy. Raises ValueError if none does."""
     owners = {each.name: name for name, row in BASES.items() for each in row.strategies if each.name}
     if strategy not in owners:
-        raise ValueError(f"strategy: {strategy!r} is not known; use {one_of(owners)}")
+        raise ValueError(f"strategy: {strategy!r} is not known; use {format_choices(owners)}")
     return owners[strategy]
 
 
-def one_of(names: Collection[str]) -> str:
+def format_choices(names: Collection[str]) -> str:
     """Return "a, b or c"."""
     *others, last = names
     return f"{', '.join(others)} or {last}" if others else last

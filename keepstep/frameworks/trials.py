@@ -27,7 +27,7 @@ class Trial(TrialConfig):
     """The ``TrialConfig`` in a group's spec. Older releases unpickle it by this path and name."""
 
 
-def _torch_fp32(torch: Any) -> None:
+def _force_torch_fp32(torch: Any) -> None:
     def enter_disabled(enter: Any, autocast: Any) -> Any:
         entered = enter(autocast)
         if torch.is_autocast_enabled(autocast.device):
@@ -39,7 +39,7 @@ def _torch_fp32(torch: Any) -> None:
     FP32_STUDY.wrap(torch.autocast, __enter__=enter_disabled)  # not __init__, because decorators exist already
 
 
-def _keras_fp32(keras: Any) -> None:
+def _force_keras_fp32(keras: Any) -> None:
     policies = keras.mixed_precision
 
     def create_as_fp32(create: Any, policy: Any, name: Any = None) -> None:
@@ -74,7 +74,7 @@ SEED: dict[str, Callable[[Any, int], object]] = {
     "keras": lambda keras, seed: keras.utils.set_random_seed(seed),
     "tf_keras": lambda keras, seed: keras.utils.set_random_seed(seed),
 }
-FORCE_FP32: dict[str, Callable[[Any], None]] = {"torch": _torch_fp32, "keras": _keras_fp32, "tf_keras": _keras_fp32}
+FORCE_FP32: dict[str, Callable[[Any], None]] = {"torch": _force_torch_fp32, "keras": _force_keras_fp32, "tf_keras": _force_keras_fp32}
 
 
 def seed_libraries(seed: int) -> None:
@@ -95,7 +95,7 @@ def prepare_comparison(trial: TrialConfig, may_seed: bool) -> None:
         _dropout_in_fp32(sys.modules["tensorflow"])
 
 
-def fp32_problem(parts: Mapping[str, Any]) -> str | None:
+def find_fp32_problem(parts: Mapping[str, Any]) -> str | None:
     """Return why an fp32 trial is no reference for the other run, or None. Call it after a step."""
     for name, part in parts.items():
         if half := [dtype for dtype in _data_types(part) if dtype.endswith("float16")]:

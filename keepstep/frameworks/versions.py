@@ -43,7 +43,7 @@ UNTESTED = (
 )
 
 
-def untested_libraries() -> Iterator[str]:
+def find_untested_libraries() -> Iterator[str]:
     """Yield a warning for each library that the script has imported in another version. It imports none itself."""
     for module in (*SUPPORTED, *_ALIASES):
         library = _ALIASES.get(module, module)

@@ -18,8 +18,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from keepstep.command.translation import BadCommand, Launch, parse_launch
-from keepstep.frameworks.gpu_presence import given_gpus
+from keepstep.command.translation import BadCommand, LaunchCommand, parse_launch
+from keepstep.frameworks.gpu_presence import read_gpu_assignment
 from keepstep.integrations.nested_launch import exclusive_launch, kill_rank, run_rank_process
 from keepstep.patches.launch_tools import ACCELERATE_LAUNCH, DEEPSPEED_LAUNCH, OWN_STORE, TORCHRUN
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE, TORCHRUN_VARIABLE, read_environment
@@ -74,9 +74,9 @@ def _find_free_port() -> str:
         return str(listener.getsockname()[1])
 
 
-def _check_size(launch: Launch) -> None:
+def _check_size(launch: LaunchCommand) -> None:
     """Raise BadCommand unless the tool asks for the job's ranks. After the job has shrunk, its full size counts too."""
-    config, given = read_environment(), given_gpus()
+    config, given = read_environment(), read_gpu_assignment()
     per_node = config.place.local_world_size
     gpus = given.gpus if given else 0
     try:
@@ -85,7 +85,7 @@ def _check_size(launch: Launch) -> None:
         launch.check(config.full_world_size // per_node, per_node, gpus)
 
 
-def _match_ranks(parse: Callable[[], Launch | None]) -> Launch | None:
+def _match_ranks(parse: Callable[[], LaunchCommand | None]) -> LaunchCommand | None:
     """Return the launch if it asks for the job's ranks, or None if the tool may run as it is. Raises NestedLauncher."""
     try:
         launch = parse()
@@ -105,7 +105,7 @@ def _require_single_rank(problem: BadCommand) -> None:
 
 def _launch_agent(api: Any, original: Callable[..., Any], config: Any, entrypoint: Any, args: list[Any], **options: Any) -> Any:
     nodes = config.max_nodes if config.min_nodes == config.max_nodes else f"{config.min_nodes}:{config.max_nodes}"
-    asked = Launch("torchrun", [], {"nnodes": str(nodes), "nproc_per_node": str(config.nproc_per_node)}, [])
+    asked = LaunchCommand("torchrun", [], {"nnodes": str(nodes), "nproc_per_node": str(config.nproc_per_node)}, [])
     if _match_ranks(lambda: asked) is None:
         return _launch_all(api, config, partial(original, config, entrypoint, args, **options))
     rank = read_environment().place.rank

@@ -16,14 +16,14 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 
-from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE, RankConfig, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.claim import refuse_launcher
 from keepstep.reasons import EventReason
 from keepstep.state.stage_keys import stable_words
-from keepstep.system.process_tree import os_state
+from keepstep.system.process_tree import read_process_state
 
 POLL_S = 0.02
 _OTHER_ARGUMENTS = (
@@ -41,7 +41,7 @@ _EACH_RANK = (
 
 
 @dataclass(frozen=True)
-class _Arrival:
+class _BarrierArrival:
     """The newest barrier that a rank has reached. Each launch has two."""
 
     generation: int
@@ -118,22 +118,22 @@ def _wait_for_node(config: RankConfig, command: list[str]) -> list[str]:
 def _arrive(config: RankConfig, command: list[str]) -> int:
     """Show the other ranks that this one has reached the next barrier. Return its number."""
     rank = config.place.rank
-    arrival = _Arrival(config.place.generation, _read_arrival(config, rank).barriers + 1, command)
-    write_whole(_files(config).launch(rank), json.dumps(asdict(arrival)).encode())
+    arrival = _BarrierArrival(config.place.generation, _read_arrival(config, rank).barriers + 1, command)
+    write_atomically(_files(config).launch(rank), json.dumps(asdict(arrival)).encode())
     return arrival.barriers
 
 
-def _read_arrival(config: RankConfig, rank: int) -> _Arrival:
+def _read_arrival(config: RankConfig, rank: int) -> _BarrierArrival:
     with contextlib.suppress(FileNotFoundError):
-        arrival = _Arrival(**json.loads(_files(config).launch(rank).read_text()))
+        arrival = _BarrierArrival(**json.loads(_files(config).launch(rank).read_text()))
         if arrival.generation == config.place.generation:
             return arrival
-    return _Arrival(config.place.generation, 0, [])
+    return _BarrierArrival(config.place.generation, 0, [])
 
 
 def _has_ended(config: RankConfig, rank: int) -> bool:
     pid = _find_pid(config, rank)
-    return pid is not None and os_state(pid) is None
+    return pid is not None and read_process_state(pid) is None
 
 
 def _find_pid(config: RankConfig, rank: int) -> int | None:

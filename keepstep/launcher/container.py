@@ -1,10 +1,10 @@
 """Makes a command in a container behave like a child process, with every engine.
 
-    caller -> ``outside`` -> engine ... ``inside`` -> command
+    caller -> ``run_on_host`` -> engine ... ``run_in_container`` -> command
 
 The two halves share a Unix socket. Command, variables and open files cross it, so none of them shows in the engine's command line or
-records. When ``outside`` dies, the socket closes, and ``inside`` ends all processes of the container. The engine and ``inside`` lack the
-job's mark, so no sweep kills them before they have removed the container.
+records. When ``run_on_host`` dies, the socket closes, and ``run_in_container`` ends all processes of the container. The engine and
+``run_in_container`` lack the job's mark, so no sweep kills them before they have removed the container.
 
 The container of a warm launcher stays after its command has returned. It ends with that launcher and the last of its forks.
 """
@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from keepstep.system.process_tree import adopt_orphans, children, descendants, end_orphans, send_signal
+from keepstep.system.process_tree import adopt_orphans, end_orphans, list_children, list_descendants, send_signal
 
 NOT_STARTED = "the container did not start"
 POLL_S = 0.05
@@ -38,7 +38,7 @@ _CALL = f"import sys; sys.path.append({str(Path(__file__).parents[2])!r}); from 
 
 
 @dataclass(frozen=True)
-class Container:
+class ContainerCommand:
     """``command``: starts the image's Python with the arguments that follow. ``env``: for the engine.
 
     ``hidden``: the command does not get these variables while they have these values. ``mounts``: the node's paths that it sees."""
@@ -55,16 +55,16 @@ class Container:
         """Return a command that runs the rest of the line in a new container. It needs ``file``, in a private folder that both see."""
         file.touch(mode=0o600)
         file.write_text(json.dumps(vars(self)))
-        return (sys.executable, *_arguments("outside"), str(file))
+        return (sys.executable, *_arguments("run_on_host"), str(file))
 
 
 def _arguments(function: str) -> tuple[str, ...]:
     return ("-I", "-S", "-c", _CALL.replace("{0}", function))
 
 
-def outside() -> NoReturn:
+def run_on_host() -> NoReturn:
     file, *command = sys.argv[1:]
-    container, files = Container(**json.loads(Path(file).read_text())), _inherited_files()
+    container, files = ContainerCommand(**json.loads(Path(file).read_text())), _inherited_files()
     env = container.drop_hidden(os.environ)
     request = {"command": command, "env": env, "cwd": os.getcwd(), "umask": os.umask(0o077), "files": files}
     connection = _start(container, Path(file).with_name(f"container-{os.getpid()}.socket"))
@@ -84,14 +84,14 @@ def _inherited_files() -> list[int]:
     return [number for number in map(int, os.listdir("/proc/self/fd")) if os.path.lexists(f"/proc/self/fd/{number}")]
 
 
-def _start(container: Container, address: Path) -> socket.socket:
-    """Start the engine, and return the connection to ``inside``. Exits if the engine ends first."""
+def _start(container: ContainerCommand, address: Path) -> socket.socket:
+    """Start the engine, and return the connection to ``run_in_container``. Exits if the engine ends first."""
     os.chdir(address.parent)  # the whole path may be too long for a socket
     with socket.socket(socket.AF_UNIX) as listener, tempfile.TemporaryFile(dir=".") as output:
         address.unlink(missing_ok=True)
         listener.bind(address.name)
         listener.listen()
-        command = [*container.command, *_arguments("inside"), str(address)]
+        command = [*container.command, *_arguments("run_in_container"), str(address)]
         engine = subprocess.Popen(
             command, cwd="/", env=container.env, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True, umask=0o022
         )
@@ -105,7 +105,7 @@ def _start(container: Container, address: Path) -> socket.socket:
             address.unlink()
 
 
-def inside() -> NoReturn:
+def run_in_container() -> NoReturn:
     folder, name = os.path.split(sys.argv[1])
     os.chdir(folder)
     connection = socket.socket(socket.AF_UNIX)
@@ -126,7 +126,7 @@ def inside() -> NoReturn:
     while code is None and connection.fileno() not in select.select([connection.fileno(), wake], [], [])[0]:
         os.read(wake, 4096)
         code = _reap(child)
-    daemons = children() if keep_while and code == 0 else []
+    daemons = list_children() if keep_while and code == 0 else []
     end_orphans(daemons)
     with contextlib.suppress(OSError):
         connection.send(str(code).encode())
@@ -137,16 +137,16 @@ def inside() -> NoReturn:
 
 def _wait_for_daemons(daemons: list[int], keep_while: str, wake: int) -> None:
     """Return when no process is left. End orphans, but never what still serves a job: its agent or a sweep does that."""
-    while living := children():
+    while living := list_children():
         daemons = [pid for pid in daemons if pid in living and os.path.exists(keep_while)]
         for orphan in set(living) - set(daemons):
-            tree = [orphan, *descendants(orphan)]
+            tree = [orphan, *list_descendants(orphan)]
             if not any(map(_has_job_mark, tree)):
                 for pid in tree:
                     send_signal(pid, signal.SIGKILL)
         if select.select([wake], [], [], DAEMON_CHECK_S)[0]:
             os.read(wake, 4096)
-        for pid in children():
+        for pid in list_children():
             os.waitpid(pid, os.WNOHANG)
 
 

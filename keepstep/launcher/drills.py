@@ -14,7 +14,7 @@ from pathlib import Path
 from types import FrameType
 
 from keepstep.system.cgroups import memory_folder
-from keepstep.system.process_tree import os_state
+from keepstep.system.process_tree import read_process_state
 
 EXIT_SIGNAL = signal.SIGRTMIN + 1  # its handler is libc's _exit, so the signal number becomes the exit code
 HANG_SIGNAL = signal.SIGRTMIN + 2  # its handler is libc's pause, so the thread that receives it blocks forever
@@ -35,12 +35,12 @@ def install_drill_handlers() -> None:
     signal.signal(MEMORY_ERROR_SIGNAL, _raise_memory_error)
 
 
-def inject(fault: str, pid: int, python: bool, hang_is_detected: bool) -> tuple[str, Path | None]:
+def inject_fault(fault: str, pid: int, python: bool, hang_is_detected: bool) -> tuple[str, Path | None]:
     """Inject a fault. Returns a sentence about what was done, and the cgroup that was created for it, if any.
 
     ``python``: the rank was forked from our interpreter. ``hang_is_detected``: KeepStep would notice its hang. Raises ValueError if the
     drill cannot work."""
-    if fault in ("exit", "hang", "oom") and os_state(pid) == "T":
+    if fault in ("exit", "hang", "oom") and read_process_state(pid) == "T":
         raise ValueError(
             f"process {pid} is stopped (SIGSTOP) and cannot react; run `keepstep drill JOB kill`, or wait until the rank restarts"
         )
@@ -56,7 +56,7 @@ def inject(fault: str, pid: int, python: bool, hang_is_detected: bool) -> tuple[
 
 def _drill_oom(pid: int) -> tuple[str, Path | None]:
     try:
-        folder = _small_cgroup(pid)
+        folder = _move_to_small_cgroup(pid)
     except OSError as error:
         os.kill(pid, MEMORY_ERROR_SIGNAL)
         return f"cannot create a cgroup for process {pid} here ({error.strerror}); it raises MemoryError instead", None
@@ -64,7 +64,7 @@ def _drill_oom(pid: int) -> tuple[str, Path | None]:
     return f"process {pid} allocates memory in a cgroup of {DRILL_CGROUP_BYTES >> 20} MiB, {folder}, until the kernel kills it", folder
 
 
-def _small_cgroup(pid: int) -> Path:
+def _move_to_small_cgroup(pid: int) -> Path:
     """Move the process to a new cgroup below its own. Raises OSError if this machine does not permit that."""
     own = memory_folder(pid)
     if own is None:

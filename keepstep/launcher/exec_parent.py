@@ -18,7 +18,7 @@ import threading
 from pathlib import Path
 from typing import NoReturn
 
-from keepstep.protocol.messages import MESSAGE_BYTES, ExecExited, Interrupt, StartExec, decode, encode
+from keepstep.protocol.messages import MESSAGE_BYTES, ExecExited, Interrupt, StartExec, decode_message, encode_message
 from keepstep.system.process_tree import adopt_orphans, end_orphans
 
 
@@ -28,33 +28,33 @@ def main() -> None:
     data, streams, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 3)
     if not data:
         return
-    order: StartExec = decode(data, StartExec)
+    order: StartExec = decode_message(data, StartExec)
     adopt_orphans()
     if (pid := os.fork()) == 0:
-        _become(order, streams)
+        _exec_command(order, streams)
     for fd in streams:
         os.close(fd)
-    threading.Thread(target=_obey, args=(link, pid), daemon=True).start()
+    threading.Thread(target=_relay_signals, args=(link, pid), daemon=True).start()
     while (ended := os.wait())[0] != pid:  # an adopted orphan
         pass
     end_orphans(())
     code = os.waitstatus_to_exitcode(ended[1])
     with contextlib.suppress(OSError):
-        link.send(encode(ExecExited(code if code >= 0 else 128 - code)))
+        link.send(encode_message(ExecExited(code if code >= 0 else 128 - code)))
 
 
-def _obey(link: socket.socket, pid: int) -> None:
+def _relay_signals(link: socket.socket, pid: int) -> None:
     """Pass on Ctrl-C, and kill the command when the agent closes the socket or dies."""
     with contextlib.suppress(OSError):
         while data := link.recv(MESSAGE_BYTES):
-            decode(data, Interrupt)
+            decode_message(data, Interrupt)
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGINT)
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
 
 
-def _become(order: StartExec, streams: list[int]) -> NoReturn:
+def _exec_command(order: StartExec, streams: list[int]) -> NoReturn:
     command = order.command or [shutil.which("bash") or "sh"]
     try:
         os.setsid()

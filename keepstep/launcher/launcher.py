@@ -24,18 +24,18 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
 
-from keepstep.command.program import Program, parse_python
+from keepstep.command.program import PythonProgram, parse_python
 from keepstep.command.translation import rank_command
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.launcher.preload.cold_start import cold_start_reason
 from keepstep.launcher.preload.launch_settings import apply_launch
-from keepstep.launcher.preload.libraries import UnsafeImport, libraries_of, missed_secret, preload_libraries
-from keepstep.launcher.preload.started_device import started_device
+from keepstep.launcher.preload.libraries import UnsafeImportError, find_libraries, find_missed_secret, preload_libraries
+from keepstep.launcher.preload.started_device import find_started_device
 from keepstep.launcher.rank_process import reset_signals, run_rank  # imported here because it would cost each rank 15 ms
 from keepstep.launcher.standby import wait_for_order
-from keepstep.launcher.termination import Termination
+from keepstep.launcher.termination import RankTermination
 from keepstep.patches.python import RUN_MODULE
-from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
+from keepstep.protocol import VERSION, ProtocolVersionError, describe_version_mismatch
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
     Crashed,
@@ -44,21 +44,21 @@ from keepstep.protocol.messages import (
     Kill,
     Killed,
     LauncherConfig,
+    LauncherOrder,
+    LauncherReport,
     OpenStore,
-    Order,
     Ready,
-    Report,
     StartRank,
     StoreEnded,
     StoreOpened,
     Terminate,
-    decode,
-    encode,
+    decode_message,
+    encode_message,
 )
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.reporting.crashes import is_crash
 from keepstep.rank.reporting.errors import describe_crash, report_crash, write_error
-from keepstep.system.process_tree import adopt_orphans, children, os_state, send_signal
+from keepstep.system.process_tree import adopt_orphans, list_children, read_process_state, send_signal
 
 START_SCRIPT = str(Path(__file__).with_name("start.py"))
 _PR_SET_PDEATHSIG = 1
@@ -68,15 +68,15 @@ _KILL_TIMEOUT_S = 5.0  # a killed process that still exists after this time is s
 
 
 @dataclass(frozen=True)
-class Standby:
+class StandbyTask:
     ranks: dict[int, int]  # the running ones, by pid
 
 
 @dataclass(frozen=True)
-class Child:
+class ForkedChild:
     """The task of a forked process. ``serve`` returns it in the child only."""
 
-    task: StartRank | Standby | OpenStore
+    task: StartRank | StandbyTask | OpenStore
     fd: int  # rank: log pipe; standby: socket for its order; store: pipe for its port
 
 
@@ -88,9 +88,9 @@ class Launcher:
     ranks: dict[int, int] = field(default_factory=dict)  # pid -> rank
     standbys: dict[int, socket.socket] = field(default_factory=dict)  # pid -> socket for the order to become a rank
     stores: dict[int, int] = field(default_factory=dict)  # pid -> generation
-    terminations: dict[int, Termination] = field(default_factory=dict)  # by rank pid, until all its processes have ended
+    terminations: dict[int, RankTermination] = field(default_factory=dict)  # by rank pid, until all its processes have ended
 
-    def serve(self) -> Child | None:
+    def serve(self) -> ForkedChild | None:
         """Handle orders until the socket closes, then return None. In a forked child, return its role."""
         wake_read, wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.signal(signal.SIGCHLD, lambda *_: None)
@@ -105,7 +105,7 @@ class Launcher:
             os.close(wake_read)
             os.close(wake_write)
 
-    def event_loop(self, selector: selectors.BaseSelector, wake_read: int) -> Child | None:
+    def event_loop(self, selector: selectors.BaseSelector, wake_read: int) -> ForkedChild | None:
         while True:
             needs_standby = len(self.standbys) < len(self.ranks)
             ready = selector.select(TERMINATION_POLL_S if self.terminations else STANDBY_DELAY_S if needs_standby else None)
@@ -126,35 +126,37 @@ class Launcher:
                 if not data:
                     self.end_all(keep_stores_after=None)
                     return None
-                child = self.handle(decode(data, Order), fds)
+                child = self.handle(decode_message(data, LauncherOrder), fds)
                 if child is not None:
                     return child
 
-    def handle(self, order: Order, fds: list[int]) -> Child | None:
+    def handle(self, order: LauncherOrder, fds: list[int]) -> ForkedChild | None:
         match order:
             case StartRank():
                 return self.fork_rank(order, fds[0])
             case OpenStore():
                 return self.fork_store(order)
             case Terminate(spared):
-                self.terminations = {pid: Termination(pid) for pid, rank in self.ranks.items() if rank not in spared} | self.terminations
+                self.terminations = {
+                    pid: RankTermination(pid) for pid, rank in self.ranks.items() if rank not in spared
+                } | self.terminations
                 self.terminate()
             case Kill(generation):
                 self.report(Killed(generation, self.end_all(keep_stores_after=generation)))
         return None
 
-    def fork_rank(self, order: StartRank, log: int) -> Child | None:
+    def fork_rank(self, order: StartRank, log: int) -> ForkedChild | None:
         """Start a rank from a standby, or fork one now, which takes tens of milliseconds."""
         pid = self.activate_standby(order, log) or os.fork()
         if pid == 0:
             self.close_standby_sockets()
-            return Child(order, log)
+            return ForkedChild(order, log)
         os.close(log)
         self.ranks[pid] = order.rank
         self.report(Forked(order.rank, order.generation, pid))
         return None
 
-    def fork_standby(self) -> Child | None:
+    def fork_standby(self) -> ForkedChild | None:
         parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         parent_end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
         with child_end:
@@ -166,7 +168,7 @@ class Launcher:
             if pid == 0:
                 parent_end.close()
                 self.close_standby_sockets()
-                return Child(Standby(self.ranks), child_end.detach())
+                return ForkedChild(StandbyTask(self.ranks), child_end.detach())
         self.standbys[pid] = parent_end
         return None
 
@@ -174,12 +176,12 @@ class Launcher:
         """Send the order to a standby. Returns its pid; None if there is no standby."""
         while self.standbys:
             pid, standby_socket = self.standbys.popitem()
-            if os_state(pid) in ("T", "t"):  # a stopped standby would only start once something resumes it
+            if read_process_state(pid) in ("T", "t"):  # a stopped standby would only start once something resumes it
                 standby_socket.close()
                 os.kill(pid, signal.SIGKILL)
                 continue
             with standby_socket, contextlib.suppress(BrokenPipeError, ConnectionResetError):  # the standby was killed but not reaped yet
-                socket.send_fds(standby_socket, [encode(order)], [log])
+                socket.send_fds(standby_socket, [encode_message(order)], [log])
                 return pid
         return None
 
@@ -189,13 +191,13 @@ class Launcher:
             standby_socket.close()
         self.standbys.clear()
 
-    def fork_store(self, order: OpenStore) -> Child | None:
+    def fork_store(self, order: OpenStore) -> ForkedChild | None:
         parent_end, child_end = os.pipe()
         pid = os.fork()
         if pid == 0:
             os.close(parent_end)
             self.close_standby_sockets()
-            return Child(order, child_end)
+            return ForkedChild(order, child_end)
         os.close(child_end)
         self.stores[pid] = order.generation
         with os.fdopen(parent_end, "rb") as port_pipe:  # takes a few ms until the store listens
@@ -238,7 +240,7 @@ class Launcher:
     def terminate(self) -> None:
         """Continue the termination of ranks that got SIGTERM."""
         orphans: dict[int, list[int]] = {pid: [] for pid in self.terminations}
-        for pid in set(children()) - {*self.ranks, *self.standbys, *self.stores}:
+        for pid in set(list_children()) - {*self.ranks, *self.standbys, *self.stores}:
             orphans.setdefault(self.root_of(pid), []).append(pid)
         for pid, termination in list(self.terminations.items()):
             if not termination.advance(orphans[pid]):
@@ -268,7 +270,7 @@ class Launcher:
             kept: set[int] = set()
             if keep_stores_after is not None:
                 kept = {p for p, g in self.stores.items() if g > keep_stores_after} | set(self.standbys)
-            remaining = [pid for pid in children() if pid not in kept]
+            remaining = [pid for pid in list_children() if pid not in kept]
             if not remaining or time.monotonic() > deadline:
                 if self.terminations:
                     self.terminate()
@@ -278,9 +280,9 @@ class Launcher:
             self.reap()
             time.sleep(0.001)
 
-    def report(self, report: Report) -> None:
+    def report(self, report: LauncherReport) -> None:
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-            self.link.send(encode(report))
+            self.link.send(encode_message(report))
 
 
 def launcher_arguments(link: int, config: Path) -> list[str]:
@@ -295,7 +297,7 @@ def die_with_parent(parent: int) -> None:
         os._exit(1)
 
 
-def preload(framework: str) -> str | None:
+def preload_framework(framework: str) -> str | None:
     """Import the framework. Returns a sentence if that fails."""
     row = FRAMEWORKS[framework]
     for name in row.preload:
@@ -311,9 +313,9 @@ def preload(framework: str) -> str | None:
     return None
 
 
-def unsafe_preload(framework: str) -> str | None:
-    """Return why forks cannot use a device after ``preload``, as part of a sentence; None if they can."""
-    if (started := started_device()) is None:
+def find_preload_problem(framework: str) -> str | None:
+    """Return why forks cannot use a device after ``preload_framework``, as part of a sentence; None if they can."""
+    if (started := find_started_device()) is None:
         return None
     return f"a plugin or site hook starts {started} while {framework} loads, which a fork cannot inherit"
 
@@ -368,7 +370,7 @@ def _warm_up(launcher: Launcher, config: LauncherConfig, config_file: Path, care
     environment = dict(os.environ)
     try:
         ready = ready or _prepare(config, careful)
-    except UnsafeImport:
+    except UnsafeImportError:
         _start_over(launcher.link, config_file, environment)
     sys.stdout.flush()  # keep the imports' output out of the ranks' logs
     gc.collect()
@@ -379,43 +381,43 @@ def _warm_up(launcher: Launcher, config: LauncherConfig, config_file: Path, care
 
 def _prepare(config: LauncherConfig, careful: bool) -> Ready:
     """Load all that the ranks can share. Raises UnsafeImport, unless ``careful``."""
-    if problem := preload(config.framework):
+    if problem := preload_framework(config.framework):
         return Ready(problem)
     if problem := apply_launch(config):
         return Ready(problem, bad_command=True)
     return load_libraries(config, careful)
 
 
-def program_of(config: LauncherConfig) -> Program | None:
+def parse_job_program(config: LauncherConfig) -> PythonProgram | None:
     """Return the job's Python program; None for any other command. Raises BadCommand."""
     return parse_python(rank_command(config.framework, config.command))
 
 
 def find_cold_reason(config: LauncherConfig) -> str | None:
     """Return why the job's ranks cannot be forks of this process, as part of a sentence; None if they can."""
-    program, cold = program_of(config), unsafe_preload(config.framework)
+    program, cold = parse_job_program(config), find_preload_problem(config.framework)
     if program is None or cold:
         return cold
-    return cold_start_reason(program, sys.modules, os.environ) or missed_secret(config.secrets)
+    return cold_start_reason(program, sys.modules, os.environ) or find_missed_secret(config.secrets)
 
 
-def wanted_libraries(config: LauncherConfig, loaded: Collection[str]) -> list[str]:
-    """Return ``libraries_of`` the job's program."""
+def find_job_libraries(config: LauncherConfig, loaded: Collection[str]) -> list[str]:
+    """Return ``find_libraries`` the job's program."""
     implied = [*FRAMEWORKS[config.framework].libraries, *["deepspeed"] * ("ACCELERATE_USE_DEEPSPEED" in os.environ)]
-    return [] if (program := program_of(config)) is None else libraries_of(program, loaded, os.environ, implied)
+    return [] if (program := parse_job_program(config)) is None else find_libraries(program, loaded, os.environ, implied)
 
 
 def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
-    """Import the job's libraries, after ``preload`` and ``apply_launch``. Raises UnsafeImport, unless ``careful``."""
-    program, cold = program_of(config), find_cold_reason(config)
+    """Import the job's libraries, after ``preload_framework`` and ``apply_launch``. Raises UnsafeImport, unless ``careful``."""
+    program, cold = parse_job_program(config), find_cold_reason(config)
     if program is not None and program.kind == "module":
         RUN_MODULE.check(runpy=importlib.import_module("runpy"))
     if program is None or cold:
         return Ready(None, cold)
     modules = len(sys.modules)
     try:
-        left = preload_libraries(program, wanted_libraries(config, sys.modules), config.secrets, careful)
-    except UnsafeImport as error:
+        left = preload_libraries(program, find_job_libraries(config, sys.modules), config.secrets, careful)
+    except UnsafeImportError as error:
         if not careful:
             raise
         return Ready(None, str(error))  # it did better in its trial
@@ -432,17 +434,17 @@ def _start_over(link: socket.socket, config_file: Path, environment: dict[str, s
 def _read_config(file: Path, launcher: Launcher) -> LauncherConfig:
     """Return the config. If it has another version, report that and exit when the agent closes the socket."""
     try:
-        return decode(file.read_bytes(), LauncherConfig)
-    except VersionMismatch as mismatch:
-        launcher.report(Ready(mismatch_text(agent=mismatch.theirs, job=VERSION)))
+        return decode_message(file.read_bytes(), LauncherConfig)
+    except ProtocolVersionError as mismatch:
+        launcher.report(Ready(describe_version_mismatch(agent=mismatch.theirs, job=VERSION)))
         while launcher.link.recv(MESSAGE_BYTES):
             pass
         sys.exit(1)
 
 
-def _run_child(child: Child, config: LauncherConfig, cold: str | None) -> None:
+def _run_child(child: ForkedChild, config: LauncherConfig, cold: str | None) -> None:
     match child.task:
-        case Standby(ranks):
+        case StandbyTask(ranks):
             if (order := wait_for_order(child.fd, Path(config.shm), ranks)) is None:
                 os._exit(0)
             sys.exit(run_rank(config, *order, cold=bool(cold)))

@@ -17,7 +17,7 @@ import sys
 from pathlib import Path
 
 from keepstep.command.command_line import add_arguments
-from keepstep.command.program import cold_command, parse_python, run
+from keepstep.command.program import cold_command, parse_python, run_program
 from keepstep.command.translation import rank_command
 from keepstep.frameworks.site import sitecustomize
 from keepstep.frameworks.trials import seed_libraries
@@ -36,7 +36,7 @@ from keepstep.rank.claim import has_joined
 from keepstep.rank.reporting.errors import report_error, write_error
 from keepstep.rank.stages.arguments import RESUME_VARIABLE
 from keepstep.reasons import EventReason
-from keepstep.system.process_tree import children
+from keepstep.system.process_tree import list_children
 
 CANNOT_START = 125  # exit code of a rank whose own setup failed
 OOM_HANDICAP = 500  # thousandths of the memory that the kernel adds to a rank's own
@@ -85,13 +85,13 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     repeat_failures()
     if "triton" in sys.modules:  # at exit, it would list the objects that the launcher has frozen as leaks
         atexit.register(gc.unfreeze)
-    sitecustomize.install()
+    sitecustomize.install_hooks()
     _draw_seeds()
     if "KEEPSTEP_TRIAL" in os.environ and order.generation == 0:  # trials begin alike, but restart like any job
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
     environment = dict(os.environ)
     _watch_imports(config, order.rank, cold_command(program, facts), environment)
-    return run(program, lambda error: report_error(error, facts, environment))
+    return run_program(program, lambda error: report_error(error, facts, environment))
 
 
 def _watch_imports(config: LauncherConfig, rank: int, command: list[str], environment: dict[str, str]) -> None:
@@ -99,7 +99,7 @@ def _watch_imports(config: LauncherConfig, rank: int, command: list[str], enviro
     pid = os.getpid()
 
     def missed(variable: str, library: str) -> None:
-        is_late = os.getpid() != pid or has_joined() or bool(children())
+        is_late = os.getpid() != pid or has_joined() or bool(list_children())
         effect = "the preloaded library ignores it" if is_late else "each rank starts over in a new interpreter"
         field = "command" if variable == ARGV else "env"
         text = f"{variable} changes before the script imports {library}, so {effect}; set it in `{field}` of the job"

@@ -20,7 +20,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from keepstep.protocol.messages import MESSAGE_BYTES, StartRank, decode
+from keepstep.protocol.messages import MESSAGE_BYTES, StartRank, decode_message
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
 from keepstep.system.free_memory import free_memory
@@ -35,7 +35,7 @@ _READ_PAGES = re.compile(rb"[\xa0\xa1]+")
 _WRITTEN_PAGES = re.compile(rb"\x81+")
 
 
-def prefault(rank: int) -> None:
+def prefault_pages(rank: int) -> None:
     """Take the page faults for all pages that ``rank``, a process forked from the same launcher, has used so far."""
     madvise = ctypes.CDLL(None).madvise
     with contextlib.suppress(OSError), open(f"/proc/{rank}/pagemap", "rb", buffering=0) as pagemap:  # the rank may have ended
@@ -61,10 +61,10 @@ def wait_for_order(socket_fd: int, shm: Path, ranks: Mapping[int, int]) -> tuple
     ``ranks``: the running ones, by pid."""
     pid, rank = next(iter(ranks.items()))
     with socket.socket(fileno=socket_fd) as link:
-        if _await_first_step(link, NodeFiles(shm).status_page(rank)) and _has_room(len(ranks)):
-            prefault(pid)
+        if _await_first_step(link, NodeFiles(shm).status_page(rank)) and _has_free_memory(len(ranks)):
+            prefault_pages(pid)
         data, fds, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 1)
-    return (decode(data, StartRank), fds[0]) if data else None
+    return (decode_message(data, StartRank), fds[0]) if data else None
 
 
 def _await_first_step(link: socket.socket, status_page: Path) -> bool:
@@ -84,7 +84,7 @@ def _has_stepped(status_page: Path) -> bool:
     return False
 
 
-def _has_room(standbys: int) -> bool:
+def _has_free_memory(standbys: int) -> bool:
     """Return whether memory would suffice even if each standby copied all that it shares with the launcher."""
     shared_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     return free_memory() > standbys * shared_bytes

@@ -19,12 +19,12 @@ import threading
 from functools import partial
 from pathlib import Path
 
-from keepstep.common.network.untrusted_peers import report, stranger
+from keepstep.common.network.untrusted_peers import describe_untrusted_peer, report_untrusted_peer
 from keepstep.protocol.messages import OpenStore
 from keepstep.protocol.notes import leave_note
-from keepstep.protocol.peer_address import family_of
+from keepstep.protocol.peer_address import address_family
 from keepstep.reasons import EventReason
-from keepstep.system.tcp_sockets import end_of, was_reset
+from keepstep.system.tcp_sockets import to_endpoint, was_reset
 
 STORE_HOST = "127.255.255.254"  # the store needs the gate's port number, so it gets a loopback address that no node has
 CHUNK_BYTES = 1 << 16
@@ -38,8 +38,8 @@ def serve_store(order: OpenStore, shm: Path, port_pipe: int) -> None:
 
     most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # each rank takes three
-    listener = socket.create_server((order.host, order.port), family=family_of(order.host), backlog=socket.SOMAXCONN)
-    gate = Gate(listener, shm)
+    listener = socket.create_server((order.host, order.port), family=address_family(order.host), backlog=socket.SOMAXCONN)
+    gate = StoreProxy(listener, shm)
     threading.Thread(target=gate.run, name="keepstep-gate", daemon=True).start()
     create_store = partial(TCPStore, order.host, gate.port, is_master=True, wait_for_workers=False, master_listen_fd=gate.inner.detach())
     try:
@@ -52,7 +52,7 @@ def serve_store(order: OpenStore, shm: Path, port_pipe: int) -> None:
         signal.pause()
 
 
-class Gate:
+class StoreProxy:
     """Relays connections from ``listener`` to ``inner``, a listener that only this gate can reach."""
 
     def __init__(self, listener: socket.socket, shm: Path) -> None:
@@ -86,12 +86,14 @@ class Gate:
         while True:
             with contextlib.suppress(ConnectionError):
                 outer, peer = await asyncio.get_running_loop().sock_accept(self._listener)
-                who = stranger(self._shm, end_of(outer.getsockname()), end_of(peer))
+                who = describe_untrusted_peer(self._shm, to_endpoint(outer.getsockname()), to_endpoint(peer))
                 if who is None and not was_reset(outer):  # in this order
                     relays.add(relay := asyncio.create_task(self._relay(outer)))
                     relay.add_done_callback(relays.discard)
                 else:
-                    report(self._shm, 0, who or "", "the ranks' rendezvous store", "KeepStep refused the connection, so it got nothing")
+                    report_untrusted_peer(
+                        self._shm, 0, who or "", "the ranks' rendezvous store", "KeepStep refused the connection, so it got nothing"
+                    )
                     outer.close()
             await asyncio.sleep(0)  # a flood of connections must not stall the relays
 

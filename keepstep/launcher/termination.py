@@ -15,7 +15,7 @@ from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from keepstep.system.process_stat import read_process_stat
-from keepstep.system.process_tree import descendants, os_state, send_signal
+from keepstep.system.process_tree import list_descendants, read_process_state, send_signal
 
 SHELLS = ("sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "fish", "busybox")
 READER_POLLS = 20  # a process that reads from a pipe gets a second to end by itself after the last writer has ended
@@ -25,7 +25,7 @@ _BACKGROUND = 1 << (signal.SIGINT - 1) | 1 << (signal.SIGQUIT - 1)  # shells mak
 
 
 @dataclass(frozen=True)
-class Process:
+class ProcessTreeEntry:
     """``forked``: runs its parent's program. ``background``: a shell started it and did not wait. ``reads``, ``writes``: pipes at stdin,
     stdout, stderr."""
 
@@ -47,7 +47,7 @@ class Process:
         return not self.is_shell and (self.forked or b"multiprocessing" in self.command)
 
 
-def pids_to_signal(roots: Iterable[int], tree: Mapping[int, Process], signaled: Container[int]) -> list[int]:
+def pids_to_signal(roots: Iterable[int], tree: Mapping[int, ProcessTreeEntry], signaled: Container[int]) -> list[int]:
     """Return the processes that need SIGTERM now. ``roots``: processes whose parents are gone. ``signaled``: those that already got it.
 
     A signaled shell either dies at once, which makes its command a root, or has a trap that runs after its command. So we signal that
@@ -66,7 +66,7 @@ def pids_to_signal(roots: Iterable[int], tree: Mapping[int, Process], signaled: 
 
 
 @dataclass
-class Termination:
+class RankTermination:
     """The termination of one rank, whose first process is ``root``."""
 
     root: int
@@ -79,8 +79,8 @@ class Termination:
         """Signal the processes that need it now. Returns False once nothing of the rank is left.
 
         ``orphans``: the rank's processes whose parents have ended. An orphan counts until its exit code is known, even if it has ended."""
-        roots = [pid for pid in ([self.root] if self.code is None else []) + list(orphans) if os_state(pid) not in (None, "Z")]
-        pids = (pid for root_pid in roots for pid in (root_pid, *descendants(root_pid)))
+        roots = [pid for pid in ([self.root] if self.code is None else []) + list(orphans) if read_process_state(pid) not in (None, "Z")]
+        pids = (pid for root_pid in roots for pid in (root_pid, *list_descendants(root_pid)))
         tree = {process.pid: process for process in map(read_process, pids) if process is not None}
         helpers = [pid for pid in roots if pid != self.root and pid in tree and tree[pid].is_helper]
         others = [pid for pid in roots if pid not in helpers]
@@ -109,7 +109,7 @@ class Termination:
         return next(filter(None, others), 0) if self.code in _BY_SIGTERM and others else self.code
 
 
-def read_process(pid: int) -> Process | None:
+def read_process(pid: int) -> ProcessTreeEntry | None:
     """Return a process's facts from /proc; None if it has ended."""
     try:
         with open(f"/proc/{pid}/cmdline", "rb") as file:
@@ -122,7 +122,7 @@ def read_process(pid: int) -> Process | None:
     reads, *writes = (_pipe(pid, fd) for fd in range(3))
     ignored = int(status["SigIgn"], 16)
     background = ignored & _BACKGROUND == _BACKGROUND
-    return Process(pid, int(status["PPid"]), command, forked, background, reads, frozenset(filter(None, writes)))
+    return ProcessTreeEntry(pid, int(status["PPid"]), command, forked, background, reads, frozenset(filter(None, writes)))
 
 
 def _pipe(pid: int, fd: int) -> str | None:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from keepstep.patches.patch import Patch
+from keepstep.patches.patch import LibraryPatch
 
-SKIP_BATCHES = Patch(
+SKIP_BATCHES = LibraryPatch(
     "torch.skip_batches",
     "start a DataLoader in the middle of an epoch",
     {"DataLoader": "__iter__ batch_sampler dataset collate_fn worker_init_fn"},
 )
-WORKER_SEEDS = Patch("torch.worker_seeds", "seed persistent loader workers alike after a restart", {"DataLoader": "_get_iterator"})
-STATEFUL_LOADER = Patch(
+WORKER_SEEDS = LibraryPatch("torch.worker_seeds", "seed persistent loader workers alike after a restart", {"DataLoader": "_get_iterator"})
+STATEFUL_LOADER = LibraryPatch(
     "torchdata.position",
     "follow the position of a StatefulDataLoader",
     {"StatefulDataLoader": "_get_iterator _iterator _initial_iter_for_state_dict next_iter_state", "iterator": "__next__ _num_yielded"},
 )
-PREPARED_LOADER = Patch(
+PREPARED_LOADER = LibraryPatch(
     "accelerate.position",
     "follow the position of a loader from accelerator.prepare",
     {
@@ -23,12 +23,12 @@ PREPARED_LOADER = Patch(
         "DataLoaderDispatcher": "split_batches state.num_processes state.process_index",
     },
 )
-STREAM_POSITION = Patch(
+STREAM_POSITION = LibraryPatch(
     "datasets.position",
     "seek in a streaming dataset",
     {"IterableDataset": "state_dict _ex_iterable _starting_state_dict _prepare_ex_iterable_for_iteration"},
 )
-STREAM_SHUFFLE = Patch(
+STREAM_SHUFFLE = LibraryPatch(
     "datasets.shuffle",
     "seek in the shuffle of a streaming dataset",
     {
@@ -36,11 +36,11 @@ STREAM_SHUFFLE = Patch(
             iter_arrow _init_state_dict _state_dict"""
     },
 )
-PREFETCH_QUEUES = Patch(
+PREFETCH_QUEUES = LibraryPatch(
     "queue.prefetching",
     "see which batch a prefetching thread has handed over",
     {"Queue": "_put _get", "Future": "set_result result"},
 )
-CACHE_NAMES = Patch(
+CACHE_NAMES = LibraryPatch(
     "datasets.cache_names", "give each forked rank its own names for cache files", {"datasets/fingerprint.py": "fingerprint_rng"}
 )

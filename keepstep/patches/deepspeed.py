@@ -1,8 +1,8 @@
 """The patches for DeepSpeed."""
 
-from keepstep.patches.patch import Patch
+from keepstep.patches.patch import LibraryPatch
 
-ENGINE_STATE = Patch(
+ENGINE_STATE = LibraryPatch(
     "deepspeed.engine",
     "save an engine's master weights, loss scale and counters",
     {
@@ -25,7 +25,7 @@ ENGINE_STATE = Patch(
         "deepspeed/utils/mixed_precision_linkage.py": "get_full_hp_param",
     },
 )
-PARTITIONS = Patch(
+PARTITIONS = LibraryPatch(
     "deepspeed.partitions",
     "save the weights of ZeRO 3 without a collective",
     {
@@ -33,7 +33,7 @@ PARTITIONS = Patch(
         "deepspeed/runtime/zero/parameter_offload.py": "ZeROOrderedDict _original_parameters _external_params applied_pre_backward_ref_cnt",
     },
 )
-ENGINE_UPDATES = Patch(
+ENGINE_UPDATES = LibraryPatch(
     "deepspeed.updates",
     "make an engine's update wait for a snapshot in the background",
     {"DeepSpeedEngine": "_take_model_step"},

@@ -1,8 +1,8 @@
 """What KeepStep changes in JAX, and the private names that it uses there."""
 
-from keepstep.patches.patch import Patch
+from keepstep.patches.patch import LibraryPatch
 
-JOIN = Patch(
+JOIN = LibraryPatch(
     "jax.join",
     "connect the ranks of JAX, keep its server on one address, and cut off strangers",
     {
@@ -10,17 +10,17 @@ JOIN = Patch(
         "global_state": "client shutdown initialize(coordinator_bind_address, cluster_detection_method)",
     },
 )
-GLOO_INTERFACE = Patch(
+GLOO_INTERFACE = LibraryPatch(
     "jax.gloo_interface",
     "keep the gloo ports of JAX on the job's network interface",
     {"jaxlib": "xla_client._xla.make_gloo_tcp_collectives"},
 )
-ARRAYS = Patch(
+ARRAYS = LibraryPatch(
     "jax.arrays",
     "restore an array with its weak type, and without a collective",
     {"jax": "_src.core.ShapedArray _src.interpreters.pxla.batched_device_put(committed)"},
 )
-COMPILE_CACHE = Patch(
+COMPILE_CACHE = LibraryPatch(
     "jax.compile_cache",
     "keep compiled functions for a restart",
     {
@@ -30,8 +30,8 @@ COMPILE_CACHE = Patch(
     },
     optional=True,
 )
-GPU_CHECK = Patch("jax.gpu_check", "notice that JAX falls back to the CPU", {"jax": "_src.xla_bridge.backends"}, optional=True)
-PROFILER = Patch(
+GPU_CHECK = LibraryPatch("jax.gpu_check", "notice that JAX falls back to the CPU", {"jax": "_src.xla_bridge.backends"}, optional=True)
+PROFILER = LibraryPatch(
     "jax.profiler",
     "end its own profile before the script starts one",
     {"jax": "profiler.start_trace _src.profiler.start_trace"},

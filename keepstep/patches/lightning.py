@@ -1,9 +1,9 @@
 """The patches for Lightning, under both of its import names. Those for its loggers are in ``trackers``."""
 
-from keepstep.patches.patch import Patch
+from keepstep.patches.patch import LibraryPatch
 
-ADD_CALLBACK = Patch("lightning.add_callback", "add its callback to a trainer", {"Trainer": "fit"})
-FIT_LOOP = Patch(
+ADD_CALLBACK = LibraryPatch("lightning.add_callback", "add its callback to a trainer", {"Trainer": "fit"})
+FIT_LOOP = LibraryPatch(
     "lightning.fit_loop",
     "take snapshots between two steps, and resume within an epoch",
     {
@@ -14,14 +14,16 @@ FIT_LOOP = Patch(
         "epoch_loop": "reset on_run_start(data_fetcher) advance(data_fetcher) batch_progress val_loop.run _results.valid_items",
     },
 )
-UNFREEZING = Patch("lightning.unfreezing", "keep a resumed epoch from unfreezing layers twice", {"BaseFinetuning": "on_train_epoch_start"})
-ATTRIBUTES = Patch(
+UNFREEZING = LibraryPatch(
+    "lightning.unfreezing", "keep a resumed epoch from unfreezing layers twice", {"BaseFinetuning": "on_train_epoch_start"}
+)
+ATTRIBUTES = LibraryPatch(
     "lightning.attributes",
     "tell the script's attributes from those that Lightning manages",
     {"lightning/pytorch/core/mixins/hparams_mixin.py": "_hparams", "Trainer": "_last_val_time"},  # 2.5 lacks the last one
 )
-SEARCH = Patch("lightning.search", "tell the steps of a finder from those of the training", {"Callback": "on_fit_start"})
-OWN_RESUME = Patch(
+SEARCH = LibraryPatch("lightning.search", "tell the steps of a finder from those of the training", {"Callback": "on_fit_start"})
+OWN_RESUME = LibraryPatch(
     "lightning.own_resume",
     "resume a fit from Lightning's newest checkpoint",
     {"Trainer": "save_checkpoint strategy.save_checkpoint _checkpoint_connector.resume_start _checkpoint_connector.restore"},

@@ -29,7 +29,7 @@ class PatchMismatch(Exception):
 
 
 @dataclass(eq=False)
-class Patch:
+class LibraryPatch:
     """One purpose for which KeepStep replaces functions of a library, or uses its private names.
 
     An optional patch turns itself off if it fails. Any other one raises, and its caller lowers the job's protection.
@@ -52,7 +52,7 @@ class Patch:
         for kind, owner in owners.items():
             for requirement in _REQUIREMENT.finditer(self.needs[kind]):
                 parameters = re.findall(r"\w+", requirement[2] or "")
-                if not _has(owner, requirement[1], parameters):
+                if not _has_member(owner, requirement[1], parameters):
                     raise self._mismatch(f"{kind}.{requirement[0]}")
 
     def fits(self, **owners: Any) -> bool:
@@ -163,7 +163,7 @@ class _RecordedCall:
         return self.result
 
 
-def _has(owner: Any, path: str, parameters: list[str]) -> bool:
+def _has_member(owner: Any, path: str, parameters: list[str]) -> bool:
     try:
         found = attrgetter(path)(owner)
         return not parameters or inspect.signature(found).parameters.keys() >= set(parameters)

@@ -1,30 +1,32 @@
 """Patches of Python itself, and the private names with which a launcher finds out whether it can fork."""
 
-from keepstep.patches.patch import Patch
+from keepstep.patches.patch import LibraryPatch
 
-IMPORT_ORDER = Patch(
+IMPORT_ORDER = LibraryPatch(
     "python.import_order",
     "notice that a script sets a variable which a preloaded library has already read",
     {"builtins": "__import__", "importlib": "import_module"},
 )
-VARIABLE_READS = Patch(
+VARIABLE_READS = LibraryPatch(
     "python.variable_reads",
     "see which variables and arguments a library reads at import",
     {"environ": "__getitem__ keys", "sys": "argv _getframe"},
 )
 # The public ``run_module`` runs the code in another namespace than ``__main__``, and takes it away before exit handlers run.
-RUN_MODULE = Patch("python.run_module", "run `python -m` in a fork of the launcher", {"runpy": "_run_module_as_main"})
-KNOWN_OBJECTS = Patch(
+RUN_MODULE = LibraryPatch("python.run_module", "run `python -m` in a fork of the launcher", {"runpy": "_run_module_as_main"})
+KNOWN_OBJECTS = LibraryPatch(
     "python.known_objects",
     "tell the script's state and threads from those of Python and its libraries",
     {"threading": "_DummyThread", "prefixes": "_foreach _self_"},
 )
-TORCH_STARTED = Patch(
+TORCH_STARTED = LibraryPatch(
     "torch.started_device",
     "see that an import has started PyTorch's accelerator",
     {"torch": "cuda._is_in_bad_fork"},
 )
-JAX_STARTED = Patch(
+JAX_STARTED = LibraryPatch(
     "jax.started_device", "see that an import has started JAX's devices", {"jax": "_src.xla_bridge.backends_are_initialized"}
 )
-TENSORFLOW_STARTED = Patch("tensorflow.started_device", "see that an import has started TensorFlow's devices", {"Context": "_initialized"})
+TENSORFLOW_STARTED = LibraryPatch(
+    "tensorflow.started_device", "see that an import has started TensorFlow's devices", {"Context": "_initialized"}
+)

@@ -1,28 +1,28 @@
 """The patches for PyTorch. Those for the position of its data loaders are in ``data``."""
 
-from keepstep.patches.patch import Patch
+from keepstep.patches.patch import LibraryPatch
 
 # -- in each script that imports torch
 
-GROUP_GUARD = Patch(
+GROUP_GUARD = LibraryPatch(
     "torch.group_guard",
     "keep other users from connecting to process groups",
     {"distributed": "distributed_c10d._new_process_group_helper(group_size, group_rank, backend, store)"},
 )
-STEP_COUNTING = Patch("torch.step_counting", "count optimizer steps", {"torch": "compiler.disable compiler.is_compiling"})
-MISSING_GPUS = Patch(
+STEP_COUNTING = LibraryPatch("torch.step_counting", "count optimizer steps", {"torch": "compiler.disable compiler.is_compiling"})
+MISSING_GPUS = LibraryPatch(
     "torch.missing_gpus",
     "stop a script that falls back to the CPU because its GPUs are missing",
     {"torch": "_C cuda._is_compiled", "torch/cuda/__init__.py": "_cuda_getDeviceCount"},
     optional=True,
 )
-FLIGHT_RECORDER = Patch(
+FLIGHT_RECORDER = LibraryPatch(
     "torch.flight_recorder",
     "find the collective in which a GPU waits",
     {"torch": "_C._distributed_c10d", "some builds": "_dump_nccl_trace_json _dump_fr_trace_json"},
     optional=True,
 )
-PRELOADING = Patch(
+PRELOADING = LibraryPatch(
     "torch.preloading",
     "import torch before it forks ranks",
     {"torch/__init__.py": "_dynamo _inductor", "torch/cuda/__init__.py": "_is_in_bad_fork"},
@@ -30,9 +30,13 @@ PRELOADING = Patch(
 
 # -- joining
 
-DEFAULT_STORE = Patch("torch.default_store", "join the script's own process group", {"distributed": "distributed_c10d._world.pg_map"})
-CPU_COLLECTIVES = Patch("torch.cpu_collectives", "let a group of GPUs take CPU tensors", {"ProcessGroup": "_get_backend _register_backend"})
-TIMEOUTS = Patch(
+DEFAULT_STORE = LibraryPatch(
+    "torch.default_store", "join the script's own process group", {"distributed": "distributed_c10d._world.pg_map"}
+)
+CPU_COLLECTIVES = LibraryPatch(
+    "torch.cpu_collectives", "let a group of GPUs take CPU tensors", {"ProcessGroup": "_get_backend _register_backend"}
+)
+TIMEOUTS = LibraryPatch(
     "torch.timeouts",
     "replace PyTorch's default timeouts with the job's limits",
     {
@@ -44,7 +48,7 @@ TIMEOUTS = Patch(
 
 # -- snapshots
 
-TENSORS = Patch(
+TENSORS = LibraryPatch(
     "torch.tensors",
     "copy tensors and notice their changes",
     {
@@ -52,7 +56,7 @@ TENSORS = Patch(
         "distributed": "tensor.DTensor._local_tensor tensor.DTensor._spec _functional_collectives.AsyncCollectiveTensor",
     },
 )
-MODULES = Patch(
+MODULES = LibraryPatch(
     "torch.modules",
     "tell a module's weights from its other attributes",
     {
@@ -61,20 +65,20 @@ MODULES = Patch(
         "torch/_dynamo/eval_frame.py": "_orig_mod",
     },
 )
-SKIPPED_UPDATES = Patch(
+SKIPPED_UPDATES = LibraryPatch(
     "torch.skipped_updates",
     "see that a gradient scaler has skipped an update",
     {"GradScaler": "_per_optimizer_states", "torch/amp/grad_scaler.py": "optimizer.found_inf"},
 )
-SCHEDULERS = Patch(
+SCHEDULERS = LibraryPatch(
     "torch.schedulers", "apply changed settings to a restored schedule", {"torch/optim/lr_scheduler.py": "_last_lr _step_count _schedulers"}
 )
-UNSAVED_LOADERS = Patch(
+UNSAVED_LOADERS = LibraryPatch(
     "torch.unsaved_loaders",
     "warn about a data loader whose position is not saved",
     {"torch/utils/data/dataloader.py": "_BaseDataLoaderIter _index_sampler _dataset _num_yielded"},
 )
-FSDP = Patch(
+FSDP = LibraryPatch(
     "torch.fsdp",
     "save FullyShardedDataParallel without a collective",
     {
@@ -86,7 +90,7 @@ FSDP = Patch(
         "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper.py": "_checkpoint_wrapped_module",
     },
 )
-FULLY_SHARD = Patch(
+FULLY_SHARD = LibraryPatch(
     "torch.fully_shard",
     "find the gradients that fully_shard has not reduced",
     {
@@ -98,7 +102,7 @@ FULLY_SHARD = Patch(
         "torch/distributed/fsdp/_fully_shard/_fsdp_param.py": "unsharded_param",
     },
 )
-BACKGROUND_COPIES = Patch(
+BACKGROUND_COPIES = LibraryPatch(
     "torch.background_copies",
     "copy snapshots while training goes on",
     {
@@ -108,7 +112,7 @@ BACKGROUND_COPIES = Patch(
     },
     optional=True,
 )
-DIRECT_RESTORE = Patch(
+DIRECT_RESTORE = LibraryPatch(
     "torch.direct_restore",
     "restore weights without a second copy in memory",
     {"Module": "_load_from_state_dict _load_state_dict_pre_hooks _load_state_dict_post_hooks"},
@@ -117,11 +121,11 @@ DIRECT_RESTORE = Patch(
 
 # -- imported checkpoints
 
-TORCHSCRIPT_GUARD = Patch("torch.torchscript_guard", "keep an imported checkpoint from running TorchScript", {"jit": "load"})
-WORKER_PICKLES = Patch(
+TORCHSCRIPT_GUARD = LibraryPatch("torch.torchscript_guard", "keep an imported checkpoint from running TorchScript", {"jit": "load"})
+WORKER_PICKLES = LibraryPatch(
     "multiprocessing.worker_pickles", "let loader workers send samples while an imported checkpoint loads", {"ForkingPickler": "loads"}
 )
-LOADER_GUARD = Patch(
+LOADER_GUARD = LibraryPatch(
     "torchdata.pickle_guard",
     "keep an imported checkpoint from running code in a loader",
     {
@@ -133,19 +137,19 @@ LOADER_GUARD = Patch(
 
 # -- measuring
 
-DATA_TIMING = Patch(
+DATA_TIMING = LibraryPatch(
     "torch.data_timing",
     "measure the wait for a data loader, or take its batches as signs of progress",
     {"dataloader": "_BaseDataLoaderIter.__next__ DataLoader.__iter__"},
     optional=True,
 )
-DDP_TIMING = Patch(
+DDP_TIMING = LibraryPatch(
     "torch.ddp_timing",
     "measure how long DDP waits for other ranks",
     {"torch": "autograd.Variable._execution_engine.queue_callback nn.parallel.DistributedDataParallel._sync_buffers"},
     optional=True,
 )
-FSDP_TIMING = Patch(
+FSDP_TIMING = LibraryPatch(
     "torch.fsdp_timing",
     "measure how long FSDP waits for other ranks",
     {
@@ -154,15 +158,15 @@ FSDP_TIMING = Patch(
     },
     optional=True,
 )
-BATCH_SIZES = Patch(
+BATCH_SIZES = LibraryPatch(
     "torch.batch_sizes",
     "measure the batch size in a study",
     {"dataloader": "_BaseDataLoaderIter.__next__ DataLoader._index_sampler"},
     optional=True,
 )
-PROFILER = Patch(
+PROFILER = LibraryPatch(
     "torch.profiler",
     "keep its trace apart from the script's profiler",
     {"torch": "profiler.profile.prepare_trace autograd.profiler._is_profiler_enabled"},
 )
-FP32_STUDY = Patch("torch.fp32_study", "turn off autocast in a precision study", {"torch": "autocast.__enter__"})
+FP32_STUDY = LibraryPatch("torch.fp32_study", "turn off autocast in a precision study", {"torch": "autocast.__enter__"})

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from keepstep.patches.patch import Patch
+from keepstep.patches.patch import LibraryPatch
 
 # Only later versions have these. KeepStep uses each one where it exists.
 EPOCH_METHOD = "_run_epoch"
 FIRST_STEP = "_initial_global_step"
 
-ENTRY = Patch(
+ENTRY = LibraryPatch(
     "transformers.entry",
     "notice that a Trainer begins to train",
     {"module": "Trainer.train CallbackHandler.call_event CallbackHandler.on_train_begin"},
 )
-LOOP = Patch(
+LOOP = LibraryPatch(
     "transformers.loop",
     "resume the Trainer's loop at the saved batch",
     {
@@ -24,8 +24,8 @@ LOOP = Patch(
         "transformers/trainer.py": f"{EPOCH_METHOD} {FIRST_STEP}",
     },
 )
-OWN_CHECKPOINTS = Patch("transformers.own_checkpoints", "tell this job's checkpoints from others", {"Trainer": "save_model"})
-OUTPUT_DIR = Patch(
+OWN_CHECKPOINTS = LibraryPatch("transformers.own_checkpoints", "tell this job's checkpoints from others", {"Trainer": "save_model"})
+OUTPUT_DIR = LibraryPatch(
     "transformers.output_dir",
     "let a restarted script accept the files that it left in output_dir",
     {"TrainingArguments": "__post_init__"},

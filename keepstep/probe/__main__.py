@@ -1,4 +1,4 @@
-"""Runs in every rank. The first rank of each node logs its ``Probe``."""
+"""Runs in every rank. The first rank of each node logs its ``PreflightProbe``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import keepstep
 from keepstep.probe.files import measure_files
 from keepstep.probe.network import measure_network
 from keepstep.protocol.rank_config import read_environment
-from keepstep.protocol.trial_facts import Probe, to_line
+from keepstep.protocol.trial_facts import PreflightProbe, format_log_line
 from keepstep.system.free_memory import free_bytes
 
 
@@ -18,12 +18,12 @@ def main() -> None:
     environment, run = read_environment(), keepstep.start()
     free = free_bytes(environment.shm or Path("/dev/shm"))
     all_reduce = run._session.framework.open_all_reduce() if run.world_size > 1 else None
-    probe = replace(measure_files(Path.cwd()) if run.rank == 0 else Probe(), ranks=run.world_size)
+    probe = replace(measure_files(Path.cwd()) if run.rank == 0 else PreflightProbe(), ranks=run.world_size)
     if all_reduce:
         latency, bandwidth = measure_network(all_reduce, run.rank, run.world_size)
         probe = replace(probe, latency_seconds=latency, bus_bytes_per_second=bandwidth)
     if run.local_rank == 0:
-        os.write(2, to_line(replace(probe, nodes=1, shared_memory_free_bytes=free)).encode())
+        os.write(2, format_log_line(replace(probe, nodes=1, shared_memory_free_bytes=free)).encode())
 
 
 if __name__ == "__main__":

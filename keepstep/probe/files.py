@@ -11,7 +11,7 @@ from pathlib import Path
 from statistics import median_low
 from time import perf_counter
 
-from keepstep.protocol.trial_facts import Probe
+from keepstep.protocol.trial_facts import PreflightProbe
 
 INPUTS = "inputs"
 CODE = (".py", ".pyc", ".pyi", ".ipynb", ".sh", ".so", ".c", ".cc", ".cpp", ".cu", ".h", ".md", ".yaml", ".yml", ".toml", ".cfg", ".lock")
@@ -20,8 +20,8 @@ SAMPLED = 500  # files
 CHUNK, MOST_BYTES = 1 << 18, 1 << 25  # read at once, and from one file
 
 
-def measure_files(work: Path, walk_s: float = WALK_S) -> Probe:
-    """Return a ``Probe`` with the fields about files."""
+def measure_files(work: Path, walk_s: float = WALK_S) -> PreflightProbe:
+    """Return a ``PreflightProbe`` with the fields about files."""
     deadline, is_complete = perf_counter() + walk_s, True
     files: list[tuple[str, int]] = []
     seen: set[tuple[int, int]] = set()
@@ -32,7 +32,7 @@ def measure_files(work: Path, walk_s: float = WALK_S) -> Probe:
                 is_complete = False
                 break
     sizes = [size for _, size in files]
-    probe = Probe(files=len(files), total_bytes=sum(sizes), median_file_bytes=median_low(sizes) if sizes else None)
+    probe = PreflightProbe(files=len(files), total_bytes=sum(sizes), median_file_bytes=median_low(sizes) if sizes else None)
     per_file, per_byte = _read_speed(random.Random(0).sample(files, min(len(files), SAMPLED)))
     return replace(probe, walk_complete=is_complete, read_files_per_second=per_file, read_bytes_per_second=per_byte)
 

@@ -33,11 +33,11 @@ def measure_network(all_reduce: AllReduce, rank: int, ranks: int) -> tuple[float
             return perf_counter() - start
 
         run()  # compiles, connects, and brings the ranks in step
-        once, elapsed = np.median(gather(all_reduce, rank, ranks, [timed(), perf_counter() - begun]), axis=0)
+        once, elapsed = np.median(all_gather(all_reduce, rank, ranks, [timed(), perf_counter() - begun]), axis=0)
         if once < may_skip_below and elapsed < LIMIT_S:
             return float(once), False
         typical = median(timed() for _ in range(int(np.clip(REPEATING_S / once, 1, MOST_REPEATS))))
-        typical = float(np.median(gather(all_reduce, rank, ranks, [typical])))
+        typical = float(np.median(all_gather(all_reduce, rank, ranks, [typical])))
         return typical, typical >= may_skip_below or elapsed >= LIMIT_S  # a single slow run may have been a hiccup
 
     latency, _ = seconds_for(4, 0.0)
@@ -48,7 +48,7 @@ def measure_network(all_reduce: AllReduce, rank: int, ranks: int) -> tuple[float
     return latency, size * 2 * (ranks - 1) / ranks / (seconds - latency) if seconds >= 2 * latency else None
 
 
-def gather(all_reduce: AllReduce, rank: int, ranks: int, own: Sequence[float]) -> list[list[float]]:
+def all_gather(all_reduce: AllReduce, rank: int, ranks: int, own: Sequence[float]) -> list[list[float]]:
     """Return the numbers of all ranks, with the precision of float32."""
     table = np.zeros((ranks, len(own)), np.float32)
     table[rank] = own

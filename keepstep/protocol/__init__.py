@@ -6,7 +6,7 @@ The job's interpreter may have another installation of KeepStep. Start at ``rank
 VERSION = 4  # raise it with every change that the other side would misread: of a message, a variable, or a file in shared memory
 
 
-class VersionMismatch(ValueError):
+class ProtocolVersionError(ValueError):
     """The other side speaks protocol version ``theirs``."""
 
     def __init__(self, theirs: int) -> None:
@@ -14,7 +14,7 @@ class VersionMismatch(ValueError):
         self.theirs = theirs
 
 
-def mismatch_text(agent: int, job: int) -> str:
+def describe_version_mismatch(agent: int, job: int) -> str:
     return (
         f"KeepStep on the node speaks protocol version {agent}, but KeepStep in the job's Python speaks version {job}, "
         "so no rank can start. Install the same version of keepstep in both"

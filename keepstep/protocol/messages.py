@@ -10,20 +10,20 @@ import json
 from dataclasses import dataclass, field
 from typing import Annotated, Any, TypeVar
 
-from keepstep.protocol import VERSION, VersionMismatch
-from keepstep.protocol.sanitizing import Limits, escape_text, parse_json, sanitize
+from keepstep.protocol import VERSION, ProtocolVersionError
+from keepstep.protocol.sanitizing import ValueLimits, escape_text, parse_json, sanitize
 
 MESSAGE_BYTES = 131_072  # per message on a launcher's socket
-ExitCode = Annotated[int, Limits(255, low=-255)]
-ProcessId = Annotated[int, Limits(2**22, low=1)]  # a signal to 0 or -1 would reach other processes
+ExitCode = Annotated[int, ValueLimits(255, low=-255)]
+ProcessId = Annotated[int, ValueLimits(2**22, low=1)]  # a signal to 0 or -1 would reach other processes
 
 
-class Message:
-    """What ``encode`` and ``decode`` take."""
+class ProtocolMessage:
+    """What ``encode_message`` and ``decode_message`` take."""
 
 
 @dataclass(frozen=True)
-class LauncherConfig(Message):
+class LauncherConfig(ProtocolMessage):
     """What a launcher reads from a file at its start. ``secrets``: only their names."""
 
     framework: str
@@ -36,12 +36,12 @@ class LauncherConfig(Message):
     gpus_per_node: int = 0
 
 
-class Order(Message):
+class LauncherOrder(ProtocolMessage):
     """From an agent to its launcher."""
 
 
 @dataclass(frozen=True)
-class StartRank(Order):
+class StartRank(LauncherOrder):
     """Comes with the rank's log pipe. ``secret`` and ``doubtful`` name the variables whose values are masked in errors."""
 
     rank: int
@@ -54,32 +54,32 @@ class StartRank(Order):
 
 
 @dataclass(frozen=True)
-class OpenStore(Order):
+class OpenStore(LauncherOrder):
     generation: int
     host: str
     port: int
 
 
 @dataclass(frozen=True)
-class Terminate(Order):
+class Terminate(LauncherOrder):
     """Send SIGTERM to all ranks except ``spared``."""
 
     spared: list[int]
 
 
 @dataclass(frozen=True)
-class Kill(Order):
+class Kill(LauncherOrder):
     """Kill all descendants, except standbys and the stores of later generations."""
 
     generation: int
 
 
-class Report(Message):
+class LauncherReport(ProtocolMessage):
     """From a launcher to its agent."""
 
 
 @dataclass(frozen=True)
-class Ready(Report):
+class Ready(LauncherReport):
     """The first report. ``problem``: why no rank can start. ``cold``: why each rank needs a new interpreter."""
 
     problem: str | None
@@ -89,19 +89,19 @@ class Ready(Report):
 
 
 @dataclass(frozen=True)
-class Crashed(Report):
+class Crashed(LauncherReport):
     """The launcher's own code has failed, and it exits. The error is in shared memory."""
 
 
 @dataclass(frozen=True)
-class Forked(Report):
+class Forked(LauncherReport):
     rank: int
     generation: int
     pid: ProcessId
 
 
 @dataclass(frozen=True)
-class Exited(Report):
+class Exited(LauncherReport):
     """``at``: Unix time. ``code``: negative for a signal."""
 
     rank: int
@@ -111,18 +111,18 @@ class Exited(Report):
 
 
 @dataclass(frozen=True)
-class StoreOpened(Report):
+class StoreOpened(LauncherReport):
     generation: int
     port: int  # 0: the store exited before it listened; its error may be in shared memory
 
 
 @dataclass(frozen=True)
-class StoreEnded(Report):
+class StoreEnded(LauncherReport):
     generation: int
 
 
 @dataclass(frozen=True)
-class Killed(Report):
+class Killed(LauncherReport):
     """Answers Kill, after the Exited of each rank. ``stuck``: pids that did not end."""
 
     generation: int
@@ -133,7 +133,7 @@ class Killed(Report):
 
 
 @dataclass(frozen=True)
-class StartLauncher(Message):
+class StartLauncher(ProtocolMessage):
     """``config``: the file with a LauncherConfig. ``errors``: the file for the launcher's own output.
 
     ``home``: the folder of a new warm launcher, if the job needs more imports. Empty: the job's launcher does them."""
@@ -146,23 +146,23 @@ class StartLauncher(Message):
 
 
 @dataclass(frozen=True)
-class LauncherImporting(Message):
+class LauncherImporting(ProtocolMessage):
     """A warm launcher now imports the job's libraries in the request's ``home``. Ask that one."""
 
 
 @dataclass(frozen=True)
-class LauncherRefused(Message):
+class LauncherRefused(ProtocolMessage):
     reason: str
 
 
 @dataclass(frozen=True)
-class LauncherForked(Message):
+class LauncherForked(ProtocolMessage):
     pid: ProcessId
     reaper: ProcessId
 
 
 @dataclass(frozen=True)
-class LauncherExited(Message):
+class LauncherExited(ProtocolMessage):
     code: ExitCode
 
 
@@ -170,7 +170,7 @@ class LauncherExited(Message):
 
 
 @dataclass(frozen=True)
-class StartExec(Message):
+class StartExec(ProtocolMessage):
     """Comes with the command's input, output and error stream. ``command`` is empty for a shell."""
 
     command: list[str] = field(repr=False)
@@ -179,31 +179,33 @@ class StartExec(Message):
 
 
 @dataclass(frozen=True)
-class Interrupt(Message):
+class Interrupt(ProtocolMessage):
     """Send SIGINT to the command's process group."""
 
 
 @dataclass(frozen=True)
-class ExecExited(Message):
+class ExecExited(ProtocolMessage):
     code: ExitCode  # as a shell reports it
 
 
-_KINDS = {kind.__name__: kind for kind in (*Message.__subclasses__(), *Order.__subclasses__(), *Report.__subclasses__())}
-M = TypeVar("M", bound=Message)
+_KINDS = {
+    kind.__name__: kind for kind in (*ProtocolMessage.__subclasses__(), *LauncherOrder.__subclasses__(), *LauncherReport.__subclasses__())
+}
+M = TypeVar("M", bound=ProtocolMessage)
 
 
-def encode(message: Message) -> bytes:
+def encode_message(message: ProtocolMessage) -> bytes:
     return json.dumps([VERSION, type(message).__name__, vars(message)]).encode()
 
 
-def decode(data: bytes, expected: type[M]) -> M:
+def decode_message(data: bytes, expected: type[M]) -> M:
     """Return the message, which must be an ``expected``. Raises VersionMismatch, and ValueError for other data."""
     kind, fields = _parse_message(data, expected)
     return kind(**fields)
 
 
 def decode_untrusted(data: bytes, expected: type[M]) -> M:
-    """Like ``decode``, for a message from the job's runtime."""
+    """Like ``decode_message``, for a message from the job's runtime."""
     kind, fields = _parse_message(data, expected)
     message: M = sanitize(kind, fields, kind.__name__)[0]
     return message
@@ -215,7 +217,7 @@ def _parse_message(data: bytes, expected: type[M]) -> tuple[type[M], dict[str, A
         raise ValueError("the message is not a list of version, name and fields")
     version, name, fields = parts
     if version != VERSION:
-        raise VersionMismatch(version)
+        raise ProtocolVersionError(version)
     kind = _KINDS.get(name)
     if kind is None or not issubclass(kind, expected):
         raise ValueError(f"expected the message {expected.__name__}, but got {escape_text(name[:100])}")

@@ -172,7 +172,7 @@ def read_rank_json(file: Path, kind: Any) -> Any:
     return sanitize(kind, parse_json(read_rank_file(file), "the file"), "the file")[0]
 
 
-def open_own(file: Path | str, flags: int) -> int:
+def open_owned_file(file: Path | str, flags: int) -> int:
     """Like ``os.open``, but refuse a link or another user's file: after a cleaning, that user can take our folder's name."""
     opened = os.open(file, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
     if os.fstat(opened).st_uid != os.geteuid():
@@ -181,7 +181,7 @@ def open_own(file: Path | str, flags: int) -> int:
     return opened
 
 
-def write_whole(
+def write_atomically(
     file: Path,
     data: bytes,
     *,

@@ -20,13 +20,28 @@ from keepstep.protocol.node_files import NodeFiles, read_rank_json
 from keepstep.reasons import EventReason
 
 # All other reasons belong to the agent, the coordinator or the server.
-NOTE_REASONS = frozenset({
-    EventReason.COLD_START, EventReason.FP32_NOT_FORCED, EventReason.LOOP_STARTS_OVER, EventReason.RANKS_NOT_JOINED,
-    EventReason.RECORD_INCOMPLETE, EventReason.RESIZE_REFUSED, EventReason.SETTINGS_CHANGED, EventReason.SNAPSHOTS_DEGRADED,
-    EventReason.STAGE_STARTED, EventReason.STATE_CHANGED, EventReason.STATE_NOT_SAVED, EventReason.STORE_UNPROTECTED,
-    EventReason.STRANGER_CONNECTED, EventReason.UNTESTED_VERSION, EventReason.VARIABLE_IGNORED, EventReason.STARTED_OVER,
-    EventReason.WORK_SKIPPED, EventReason.DIVERGED,
-})  # fmt: skip
+NOTE_REASONS = frozenset(
+    {
+        EventReason.COLD_START,
+        EventReason.FP32_NOT_FORCED,
+        EventReason.LOOP_STARTS_OVER,
+        EventReason.RANKS_NOT_JOINED,
+        EventReason.RECORD_INCOMPLETE,
+        EventReason.RESIZE_REFUSED,
+        EventReason.SETTINGS_CHANGED,
+        EventReason.SNAPSHOTS_DEGRADED,
+        EventReason.STAGE_STARTED,
+        EventReason.STATE_CHANGED,
+        EventReason.STATE_NOT_SAVED,
+        EventReason.STORE_UNPROTECTED,
+        EventReason.STRANGER_CONNECTED,
+        EventReason.UNTESTED_VERSION,
+        EventReason.VARIABLE_IGNORED,
+        EventReason.STARTED_OVER,
+        EventReason.WORK_SKIPPED,
+        EventReason.DIVERGED,
+    }
+)
 MAX_PER_REASON = 200  # on one node
 RankNote = tuple[int, EventReason, str]  # rank, reason, text
 _NAME = re.compile(fnmatch.translate(NodeFiles(Path()).note("*", "*").name))
@@ -43,7 +58,7 @@ def leave_note(shm: Path, rank: int, reason: EventReason, key: str, text: str) -
         fresh.unlink()
 
 
-def notes(shm: Path, known: Collection[str]) -> dict[str, RankNote]:
+def read_notes(shm: Path, known: Collection[str]) -> dict[str, RankNote]:
     """Return the notes by name, except for the ``known`` names. A note that breaks a rule becomes one that says so."""
     try:
         names = [name for name in filter(_NAME.match, os.listdir(shm)) if name not in known]

@@ -9,7 +9,7 @@ from keepstep.protocol.report import Identifier
 
 
 @dataclass(frozen=True)
-class InboxAddress:
+class PeerAddress:
     """The address of an agent's port. It accepts only callers that know ``token``."""
 
     host: Identifier
@@ -18,11 +18,11 @@ class InboxAddress:
 
     def connect(self) -> socket.socket:
         """Return a non-blocking socket that has begun to connect. Raises OSError."""
-        connection = socket.socket(family_of(self.host))
+        connection = socket.socket(address_family(self.host))
         connection.setblocking(False)
         connection.connect_ex((self.host, self.port))
         return connection
 
 
-def family_of(host: str) -> socket.AddressFamily:
+def address_family(host: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in host else socket.AF_INET

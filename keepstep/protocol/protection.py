@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from keepstep.compat import StrEnum
-from keepstep.protocol.sanitizing import Limits
+from keepstep.protocol.sanitizing import ValueLimits
 
 
 class ProtectionLevel(StrEnum):
@@ -42,7 +42,7 @@ class ProtectionReport:
 class FirstUpdate:
     """The state before the first counted update of a start. Two starts that share a fingerprint began with the same weights."""
 
-    fingerprints: Annotated[tuple[Annotated[str, Limits(16)], ...], Limits(2)]
+    fingerprints: Annotated[tuple[Annotated[str, ValueLimits(16)], ...], ValueLimits(2)]
     has_optimizer_state: bool
 
 

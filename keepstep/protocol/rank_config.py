@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, field, is_dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.protection import ProtectionLevel
 
 
@@ -30,7 +30,7 @@ class RankPosition:
 
 
 @dataclass(frozen=True)
-class RestoreFrom:
+class RestoreConfig:
     """The state to resume from. ``staged`` is a folder in shared memory with a checkpoint, or None to use the snapshots there."""
 
     step: int
@@ -63,10 +63,10 @@ class RankConfig:
     shm: Path | None
     every_steps: int | None
     snapshot_every: int | None
-    restore: RestoreFrom | None
+    restore: RestoreConfig | None
     store_secret: str = field(default="", repr=False)
     trial: TrialConfig | None = None
-    neighbor: InboxAddress | None = None  # keeps a copy of this rank's own state
+    neighbor: PeerAddress | None = None  # keeps a copy of this rank's own state
     full_world_size: int = 0  # of a job that has shrunk, when it has all its nodes
     master: tuple[str, int] | None = None  # host and port of the store, from torchrun's variables
     role: str | None = None  # a key of ROLES
@@ -95,42 +95,42 @@ def read_environment(env: Mapping[str, str] = os.environ) -> RankConfig:
     """Read ``env``. Raises BadEnvironment naming the variable."""
     prefix = "KEEPSTEP_" if env.get(_VARIABLES["shm"].name) else ""
     place = RankPosition(
-        rank=_number(env, f"{prefix}RANK", 0),
-        world_size=_number(env, f"{prefix}WORLD_SIZE", 1),
-        local_rank=_number(env, f"{prefix}LOCAL_RANK", 0),
-        local_world_size=_number(env, f"{prefix}LOCAL_WORLD_SIZE", 1),
-        generation=_number(env, "KEEPSTEP_GENERATION", 0),
+        rank=_read_number(env, f"{prefix}RANK", 0),
+        world_size=_read_number(env, f"{prefix}WORLD_SIZE", 1),
+        local_rank=_read_number(env, f"{prefix}LOCAL_RANK", 0),
+        local_world_size=_read_number(env, f"{prefix}LOCAL_WORLD_SIZE", 1),
+        generation=_read_number(env, "KEEPSTEP_GENERATION", 0),
     )
     if place.rank >= max(1, place.world_size):
         raise BadEnvironment(f"{prefix}RANK is {place.rank}, but must be below {prefix}WORLD_SIZE, which is {place.world_size}")
-    master = (env["MASTER_ADDR"], _number(env, "MASTER_PORT", 0)) if prefix and "MASTER_ADDR" in env else None
+    master = (env["MASTER_ADDR"], _read_number(env, "MASTER_PORT", 0)) if prefix and "MASTER_ADDR" in env else None
     return RankConfig(place, master=master, **{name: variable.read(env) for name, variable in _VARIABLES.items()})
 
 
 def background_bytes(env: Mapping[str, str] = os.environ) -> int | None:
     """Return the size from which a state is copied in the background; None: never. The user may set it. Raises BadEnvironment."""
-    megabytes = _Variable(BACKGROUND_VARIABLE, _whole, f'{_WHOLE}, or "never"', for_none="never").read(env)
+    megabytes = _EnvironmentVariable(BACKGROUND_VARIABLE, _parse_whole_number, f'{_WHOLE}, or "never"', for_none="never").read(env)
     return None if env.get(BACKGROUND_VARIABLE) == "never" else (BACKGROUND_MB if megabytes is None else megabytes) * 10**6
 
 
-def _number(env: Mapping[str, str], name: str, default: int) -> int:
-    value: int = _Variable(name, _whole, _WHOLE, default=default).read(env)
+def _read_number(env: Mapping[str, str], name: str, default: int) -> int:
+    value: int = _EnvironmentVariable(name, _parse_whole_number, _WHOLE, default=default).read(env)
     return value
 
 
-def _whole(text: str) -> int:
+def _parse_whole_number(text: str) -> int:
     if not text.isdecimal():
         raise ValueError(text)
     return int(text)
 
 
-def _restore(text: str) -> RestoreFrom:
+def _parse_restore(text: str) -> RestoreConfig:
     value = json.loads(text)
     optional = {name: value.get(name) for name in ("staged", "world_size", "source_folders", "newest_step")}
-    return RestoreFrom(int(value["step"]), str(value["source"]), **optional)
+    return RestoreConfig(int(value["step"]), str(value["source"]), **optional)
 
 
-class _Variable(NamedTuple):
+class _EnvironmentVariable(NamedTuple):
     name: str
     parse: Callable[[str], Any] = str
     expected: str = "as KeepStep sets it"
@@ -153,20 +153,22 @@ TORCHRUN_VARIABLE = "KEEPSTEP_TORCHRUN"  # torchrun's variables for this rank as
 LAUNCH_VARIABLE = "KEEPSTEP_LAUNCH"  # tells the runs of such tools apart
 _WHOLE = "a whole number, 0 or more"
 _VARIABLES = {  # by field of RankConfig
-    "framework": _Variable("KEEPSTEP_FRAMEWORK"),
-    "strategy": _Variable("KEEPSTEP_STRATEGY", for_none=""),
-    "devices": _Variable("KEEPSTEP_DEVICES", lambda text: _whole(text) or None, _WHOLE),
-    "shm": _Variable("KEEPSTEP_SHM", Path),
-    "every_steps": _Variable("KEEPSTEP_EVERY_STEPS", lambda text: _whole(text) or None, _WHOLE, for_none=""),
-    "snapshot_every": _Variable("KEEPSTEP_SNAPSHOT_EVERY", _whole, _WHOLE, for_none="auto"),
-    "restore": _Variable("KEEPSTEP_RESTORE", _restore, 'null or an object with "step", "source" and "staged"', for_none="null"),
-    "store_secret": _Variable("KEEPSTEP_STORE_SECRET", default=""),
-    "trial": _Variable("KEEPSTEP_TRIAL", lambda text: TrialConfig(**json.loads(text))),
-    "neighbor": _Variable("KEEPSTEP_NEIGHBOR", lambda text: InboxAddress(**json.loads(text))),
-    "full_world_size": _Variable("KEEPSTEP_FULL_WORLD_SIZE", _whole, _WHOLE, default=0),
-    "role": _Variable("KEEPSTEP_ROLE"),
-    "stop_at": _Variable(STOP_VARIABLE, _whole, _WHOLE),
-    "min_protection": _Variable("KEEPSTEP_MIN_PROTECTION", ProtectionLevel, default=ProtectionLevel.NONE),
-    "unprotected": _Variable("KEEPSTEP_UNPROTECTED", lambda text: text == "True", default=False),
-    "verifies": _Variable("KEEPSTEP_VERIFIES", lambda text: text == "True", default=True),
+    "framework": _EnvironmentVariable("KEEPSTEP_FRAMEWORK"),
+    "strategy": _EnvironmentVariable("KEEPSTEP_STRATEGY", for_none=""),
+    "devices": _EnvironmentVariable("KEEPSTEP_DEVICES", lambda text: _parse_whole_number(text) or None, _WHOLE),
+    "shm": _EnvironmentVariable("KEEPSTEP_SHM", Path),
+    "every_steps": _EnvironmentVariable("KEEPSTEP_EVERY_STEPS", lambda text: _parse_whole_number(text) or None, _WHOLE, for_none=""),
+    "snapshot_every": _EnvironmentVariable("KEEPSTEP_SNAPSHOT_EVERY", _parse_whole_number, _WHOLE, for_none="auto"),
+    "restore": _EnvironmentVariable(
+        "KEEPSTEP_RESTORE", _parse_restore, 'null or an object with "step", "source" and "staged"', for_none="null"
+    ),
+    "store_secret": _EnvironmentVariable("KEEPSTEP_STORE_SECRET", default=""),
+    "trial": _EnvironmentVariable("KEEPSTEP_TRIAL", lambda text: TrialConfig(**json.loads(text))),
+    "neighbor": _EnvironmentVariable("KEEPSTEP_NEIGHBOR", lambda text: PeerAddress(**json.loads(text))),
+    "full_world_size": _EnvironmentVariable("KEEPSTEP_FULL_WORLD_SIZE", _parse_whole_number, _WHOLE, default=0),
+    "role": _EnvironmentVariable("KEEPSTEP_ROLE"),
+    "stop_at": _EnvironmentVariable(STOP_VARIABLE, _parse_whole_number, _WHOLE),
+    "min_protection": _EnvironmentVariable("KEEPSTEP_MIN_PROTECTION", ProtectionLevel, default=ProtectionLevel.NONE),
+    "unprotected": _EnvironmentVariable("KEEPSTEP_UNPROTECTED", lambda text: text == "True", default=False),
+    "verifies": _EnvironmentVariable("KEEPSTEP_VERIFIES", lambda text: text == "True", default=True),
 }

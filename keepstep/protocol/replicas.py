@@ -14,15 +14,15 @@ from typing import Annotated, Any
 import xxhash
 
 from keepstep.compat import StrEnum
-from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
-from keepstep.protocol.sanitizing import Limits
+from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_atomically
+from keepstep.protocol.sanitizing import ValueLimits
 
 EARLY_STEPS = (3, 10)  # of each stage. Local SGD cannot average at both, because they have no common divisor
 KEPT_DIGESTS = 5  # two of the first steps, a pinned step, the first separate one, and the last one
-ArrayDigests = dict[Annotated[str, Limits(300)], int]  # by path, in the order of the state
+ArrayDigests = dict[Annotated[str, ValueLimits(300)], int]  # by path, in the order of the state
 
 
-class Occasion(StrEnum):
+class DigestOccasion(StrEnum):
     """What the rank knows about the moment of a digest."""
 
     FIRST_STEPS = "first_steps"
@@ -36,7 +36,7 @@ class ReplicaDigest:
     generation: int
     step: int
     value: int
-    occasion: Occasion = Occasion.TRAINING
+    occasion: DigestOccasion = DigestOccasion.TRAINING
     fingerprinted: int = 0  # arrays that were digested on a device, or a digest of the sampled paths. Values compare only if this is equal
     separate_from: int | None = None  # from this step on, each snapshot holds the rank's whole replica
     stage_start: int = 0  # the job's step before this stage
@@ -59,7 +59,7 @@ def group_ranks(pairs: Iterable[tuple[ReplicaDigest, int]]) -> RankDigests:
 def read_digests(shm: Path, rank: int) -> tuple[ReplicaDigest, ...]:
     """Return a rank's digests, oldest first."""
     try:
-        return tuple(read_rank_json(NodeFiles(shm).replica_digests(rank), Annotated[list[ReplicaDigest], Limits(KEPT_DIGESTS)]))
+        return tuple(read_rank_json(NodeFiles(shm).replica_digests(rank), Annotated[list[ReplicaDigest], ValueLimits(KEPT_DIGESTS)]))
     except (OSError, ValueError):
         return ()
 
@@ -77,5 +77,5 @@ def publish_digest(shm: Path, rank: int, digest: ReplicaDigest, arrays: ArrayDig
     digests = [*(old for old in read_digests(shm, rank) if old.step != digest.step), digest]
     for old in digests[:-KEPT_DIGESTS]:
         files.array_digests(rank, old.step).unlink(missing_ok=True)
-    write_whole(files.array_digests(rank, digest.step), json.dumps(arrays).encode())
-    write_whole(files.replica_digests(rank), json.dumps(digests[-KEPT_DIGESTS:], default=vars).encode())
+    write_atomically(files.array_digests(rank, digest.step), json.dumps(arrays).encode())
+    write_atomically(files.replica_digests(rank), json.dumps(digests[-KEPT_DIGESTS:], default=vars).encode())

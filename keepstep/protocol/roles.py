@@ -10,18 +10,18 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Role:
+class RankRole:
     serves: bool = False
     restarts_alone: bool = False  # the other ranks lose nothing with it, and accept a new process in its place
 
 
 ROLES = {
-    "chief": Role(),
-    "worker": Role(serves=True, restarts_alone=True),
-    "ps": Role(serves=True),
+    "chief": RankRole(),
+    "worker": RankRole(serves=True, restarts_alone=True),
+    "ps": RankRole(serves=True),
 }
 
 
-def serves(role: str | None) -> bool:
+def is_serving_role(role: str | None) -> bool:
     """Return whether a rank with this role serves. Ranks without a role train."""
     return role is not None and ROLES[role].serves

@@ -7,11 +7,11 @@ import os
 from dataclasses import astuple, dataclass
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.node_files import NodeFiles, write_atomically
 
 
 @dataclass(frozen=True)
-class Verdict:
+class RoundVerdict:
     """What the rounds have settled. Within a generation, only ``agreed`` may decrease: back to ``safe``, if it is damaged."""
 
     safe: int = 0  # all ranks have this step; 0: none yet
@@ -29,7 +29,7 @@ class RoundFiles:
         self._verdict, self._bell = NodeFiles(shm).verdict(), NodeFiles(shm).bell()
         self._verdict_name = os.fsencode(self._verdict)  # small states look for it at each step
 
-    def verdict(self) -> Verdict | None:
+    def verdict(self) -> RoundVerdict | None:
         """Return None until the first round begins."""
         if not os.access(self._verdict_name, os.F_OK):
             return None
@@ -38,13 +38,13 @@ class RoundFiles:
         except FileNotFoundError:  # a cleaner was faster
             return None
         try:
-            return Verdict(*map(int, os.read(file, 256).split()))
+            return RoundVerdict(*map(int, os.read(file, 256).split()))
         finally:
             os.close(file)
 
-    def publish(self, verdict: Verdict) -> None:
+    def publish(self, verdict: RoundVerdict) -> None:
         """Raises OSError."""
-        write_whole(self._verdict, b"%d %d %d" % astuple(verdict))
+        write_atomically(self._verdict, b"%d %d %d" % astuple(verdict))
 
     @property
     def has_bell(self) -> bool:

@@ -21,19 +21,19 @@ CUT_MARK = " [cut]"
 
 
 @dataclass(frozen=True)
-class Limits:
+class ValueLimits:
     """For ``Annotated``: the range of a number, or the greatest length of a text or a collection."""
 
     high: float
     low: float = 0
 
 
-_INTEGER = Limits(MAX_INTEGER, low=-1)  # -1 is the generation before the first
-_FLOAT = Limits(LATEST_TIME, low=-1e10)  # durations are negative if clocks disagree
-_TEXT = Limits(20_000)
-_COLLECTION = Limits(1 << 17)
-_ANY_FLOAT = Limits(float("inf"))
-Metric = Annotated[float, _ANY_FLOAT]  # a loss may be tiny, huge or NaN
+_INTEGER = ValueLimits(MAX_INTEGER, low=-1)  # -1 is the generation before the first
+_FLOAT = ValueLimits(LATEST_TIME, low=-1e10)  # durations are negative if clocks disagree
+_TEXT = ValueLimits(20_000)
+_COLLECTION = ValueLimits(1 << 17)
+_ANY_FLOAT = ValueLimits(float("inf"))
+MetricValue = Annotated[float, _ANY_FLOAT]  # a loss may be tiny, huge or NaN
 
 Problems = list[str]
 Sanitizer = Callable[[Any, Problems], Any]
@@ -68,10 +68,10 @@ def escape_text(text: str) -> str:
 
 
 @cache
-def _build_sanitizer(kind: Any, name: str, limits: Limits | None = None) -> Sanitizer:
+def _build_sanitizer(kind: Any, name: str, limits: ValueLimits | None = None) -> Sanitizer:
     origin, inner = get_origin(kind), get_args(kind)
     if origin is Annotated:
-        return _build_sanitizer(inner[0], name, next((note for note in inner if isinstance(note, Limits)), None))
+        return _build_sanitizer(inner[0], name, next((note for note in inner if isinstance(note, ValueLimits)), None))
     if len(inner) == 2 and inner[1] is NoneType:
         required = _build_sanitizer(inner[0], name)
         return lambda value, problems: None if value is None else required(value, problems)
@@ -117,7 +117,7 @@ def _build_record_sanitizer(kind: Any, name: str) -> Sanitizer:
     return sanitize_record
 
 
-def _sanitize_collection(name: str, kind: type, limits: Limits, sanitizer: Sanitizer, value: Any, problems: Problems) -> Any:
+def _sanitize_collection(name: str, kind: type, limits: ValueLimits, sanitizer: Sanitizer, value: Any, problems: Problems) -> Any:
     if not isinstance(value, dict if kind is dict else (tuple, list, set, frozenset)):
         raise ValueError(f"{name} is not a collection")
     items = list(value.items() if isinstance(value, dict) else value)
@@ -144,13 +144,13 @@ def _sanitize_enum(name: str, members: dict[str, Enum], value: Any, _: Problems)
     return members[value]
 
 
-def _sanitize_integer(name: str, limits: Limits, value: Any, _: Problems) -> int:
+def _sanitize_integer(name: str, limits: ValueLimits, value: Any, _: Problems) -> int:
     if not isinstance(value, int) or not limits.low <= value <= limits.high:
         raise ValueError(f"{name} is not a whole number from {limits.low:g} to {limits.high:g}")
     return int(value)
 
 
-def _sanitize_float(name: str, limits: Limits, value: Any, _: Problems) -> float:
+def _sanitize_float(name: str, limits: ValueLimits, value: Any, _: Problems) -> float:
     if not (isinstance(value, float) or (isinstance(value, int) and abs(value) <= MAX_INTEGER)):
         raise ValueError(f"{name} is not a number")
     if limits is _ANY_FLOAT:
@@ -160,7 +160,7 @@ def _sanitize_float(name: str, limits: Limits, value: Any, _: Problems) -> float
     return float(value) if abs(value) >= SMALLEST_FLOAT else 0.0
 
 
-def _sanitize_text(name: str, limits: Limits, value: Any, _: Problems) -> str:
+def _sanitize_text(name: str, limits: ValueLimits, value: Any, _: Problems) -> str:
     if not isinstance(value, str):
         raise ValueError(f"{name} is not a text")
     return cut_text(escape_text(value), int(limits.high))

@@ -20,7 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from keepstep.protocol.report import RankPhase, StepTimes
-from keepstep.protocol.sanitizing import LATEST_TIME, MAX_INTEGER, Metric, parse_json, sanitize
+from keepstep.protocol.sanitizing import LATEST_TIME, MAX_INTEGER, MetricValue, parse_json, sanitize
 
 MAGIC = 0x4B53424F41524431  # "KSBOARD1"
 SIZE = 12288
@@ -28,7 +28,7 @@ RING = 64  # number of recent steps kept with their times
 MAX_STEP = MAX_INTEGER
 unix_time = time.time  # a reference, in case the script replaces time.time
 
-_METRICS = tuple[dict[str, Metric], dict[str, int]]
+_METRICS = tuple[dict[str, MetricValue], dict[str, int]]
 _ALL_FINITE = b", {}]"  # the end of the metrics' text
 _PHASES = tuple(RankPhase)
 _WORD = struct.Struct("<Q")

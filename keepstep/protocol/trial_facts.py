@@ -29,7 +29,7 @@ class TrialFacts:
 
 
 @dataclass(frozen=True)
-class Probe:
+class PreflightProbe:
     """What the nodes of a job offer. None means not measured."""
 
     ranks: int | None = None
@@ -53,7 +53,7 @@ class Probe:
     """Room for snapshots on the node that has the least. All ranks of a node share it."""
 
 
-def to_line(record: TrialFacts | Probe) -> str:
+def format_log_line(record: TrialFacts | PreflightProbe) -> str:
     """Return the log line, with its newline."""
     return (FACTS_MARK if isinstance(record, TrialFacts) else PROBE_MARK) + json.dumps(asdict(record)) + "\n"
 
@@ -64,12 +64,12 @@ def read_facts(log: str) -> TrialFacts:
     return TrialFacts(**{field.name: _count(record.get(field.name)) or None for field in fields(TrialFacts)})
 
 
-def read_probe(log: str) -> Probe | None:
+def read_probe(log: str) -> PreflightProbe | None:
     """Return the last result of the probe in ``log``. Times, rates, ``ranks`` and ``nodes`` are above 0 or None."""
     record = next(_records(log, PROBE_MARK), None)
     if record is None:
         return None
-    return Probe(
+    return PreflightProbe(
         ranks=_count(record.get("ranks")) or None,
         nodes=_count(record.get("nodes")) or None,
         bus_bytes_per_second=_positive(record.get("bus_bytes_per_second")),
@@ -84,13 +84,13 @@ def read_probe(log: str) -> Probe | None:
     )
 
 
-def combine_probes(logs: Mapping[tuple[int, int], str], nodes: int) -> Probe:
+def combine_probes(logs: Mapping[tuple[int, int], str], nodes: int) -> PreflightProbe:
     """Return the result of rank 0, with the least free memory of all ``nodes``. ``logs`` are by (generation, rank)."""
     by_rank = {rank: probe for (_, rank), log in sorted(logs.items()) if (probe := read_probe(log))}
     reported = sum(probe.nodes or 0 for probe in by_rank.values())  # in release 0.2, rank 0 reports for all
     free = (probe.shared_memory_free_bytes for probe in by_rank.values() if probe.shared_memory_free_bytes is not None)
     least = min(free, default=None) if reported >= nodes else None
-    return replace(by_rank.get(0, Probe()), nodes=reported or None, shared_memory_free_bytes=least)
+    return replace(by_rank.get(0, PreflightProbe()), nodes=reported or None, shared_memory_free_bytes=least)
 
 
 def _records(log: str, mark: str) -> Iterator[dict[str, Any]]:

@@ -17,7 +17,7 @@ import xxhash
 
 from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles, read_rank_file, read_rank_json
-from keepstep.protocol.sanitizing import Limits, parse_json, sanitize
+from keepstep.protocol.sanitizing import ValueLimits, parse_json, sanitize
 
 RANK_SLOTS = 5  # for the three snapshots that a rank may hold, the one that it is taking, and its newest checkpoint
 DELIVERED_SLOT = RANK_SLOTS  # an agent fills it from storage or from another node
@@ -47,7 +47,7 @@ class StepVerdict:
     generation: int
     verification: Verification
     step: int | None
-    detail: Annotated[str, Limits(MAX_DETAIL)]
+    detail: Annotated[str, ValueLimits(MAX_DETAIL)]
 
 
 @dataclass(frozen=True)

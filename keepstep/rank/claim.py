@@ -22,7 +22,7 @@ from keepstep.protocol.rank_config import RankConfig, RankPosition
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.reporting.errors import write_error
-from keepstep.system.process_tree import descendants
+from keepstep.system.process_tree import list_descendants
 
 
 class NestedLauncher(Exception):
@@ -42,13 +42,13 @@ _holder: int | None = None  # pid; a fork inherits the file, but not the lock
 _has_started = False
 
 
-def claim(environment: RankConfig) -> ProtectionReport | None:
+def claim_rank(environment: RankConfig) -> ProtectionReport | None:
     """Claim the rank for this process, or return why it is not that rank. Raises NestedLauncher if another script has a claim."""
     global _has_started, _holder
     if environment.shm is None:
         return None
     _has_started = True
-    mismatch = rank_mismatch(environment.place, os.environ, _process_group())
+    mismatch = find_rank_mismatch(environment.place, os.environ, _process_group())
     if _lock(environment, _RANK, is_shared=mismatch is not None):
         _holder = os.getpid()
         return mismatch
@@ -84,7 +84,7 @@ def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
     """Return why a trainer in this process must not claim the rank. None if it may."""
     if environment.shm is None:
         return None
-    if mismatch := rank_mismatch(environment.place, os.environ, _process_group()):
+    if mismatch := find_rank_mismatch(environment.place, os.environ, _process_group()):
         return mismatch
     if holds_claim():
         return None
@@ -94,7 +94,7 @@ def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
         contextlib.suppress(OSError),
         contextlib.closing(StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))) as page,
     ):
-        if os.getpid() in descendants(page.read().thread):
+        if os.getpid() in list_descendants(page.read().thread):
             return ProtectionReport(ProtectionLevel.NONE, "Another training has started this process", "Train in the main process")
     return None
 
@@ -117,7 +117,7 @@ def has_joined() -> bool:
     return _has_started or _process_group() is not None or bool(jax_has)
 
 
-def rank_mismatch(place: RankPosition, env: Mapping[str, str], group: tuple[int, int] | None) -> ProtectionReport | None:
+def find_rank_mismatch(place: RankPosition, env: Mapping[str, str], group: tuple[int, int] | None) -> ProtectionReport | None:
     """Return a report if this process believes to have another rank than KeepStep gave it, else None.
 
     ``group`` is the (rank, world size) of a process group that the script has already joined. LOCAL_RANK alone proves nothing, because a

@@ -16,7 +16,7 @@ from keepstep.rank.stages.caller import find_caller, read_program
 from keepstep.rank.stages.sequence import read_pending_keys
 from keepstep.state.stage_keys import StageKey
 from keepstep.state.tree import StateError
-from keepstep.system.process_tree import descendants
+from keepstep.system.process_tree import list_descendants
 
 POLL_S = 0.1
 AMBIGUOUS = "A restart could not tell its checkpoints from those of another process with the same command"
@@ -32,9 +32,9 @@ def claim_for_trainer(environment: RankConfig) -> bool:
         _leave_mark(_TWIN, key.command)
     if _wait_with_state(environment, key):
         return True
-    is_reserved = bool(_read_pending(environment)) and (has_rivals() or _runs_beside_same_program())
-    if is_reserved or is_rival() or not claim_unasked(environment):
-        mark_rival()
+    is_reserved = bool(_read_pending(environment)) and (has_secondary_trainings() or _runs_beside_same_program())
+    if is_reserved or is_secondary_training() or not claim_unasked(environment):
+        mark_secondary_training()
         return False
     return True
 
@@ -67,22 +67,22 @@ def _read_pending(environment: RankConfig) -> list[StageKey]:
 
 def _runs_beside_same_program() -> bool:
     """Whether the rank runs this program in another process too. Marks are missing in a retry, and after an early failure."""
-    own, below = os.getpid(), descendants(os.getpid())
-    others = (pid for pid in descendants(os.getsid(0)) if pid != own and pid not in below and own not in descendants(pid))
+    own, below = os.getpid(), list_descendants(os.getpid())
+    others = (pid for pid in list_descendants(os.getsid(0)) if pid != own and pid not in below and own not in list_descendants(pid))
     return read_program(own) in map(read_program, others)
 
 
-def mark_rival() -> None:
+def mark_secondary_training() -> None:
     """Keep this command without snapshots for the rest of the job. It may have its own checkpoints from now on."""
     _leave_mark(_RIVAL, find_caller().key.command)
 
 
-def has_rivals() -> bool:
+def has_secondary_trainings() -> bool:
     return _has_mark(_RIVAL, "*")
 
 
-def is_rival() -> bool:
-    return not holds_claim() and has_rivals() and _has_mark(_RIVAL, find_caller().key.command)
+def is_secondary_training() -> bool:
+    return not holds_claim() and has_secondary_trainings() and _has_mark(_RIVAL, find_caller().key.command)
 
 
 def has_twin() -> bool:
@@ -90,14 +90,14 @@ def has_twin() -> bool:
     return _has_mark(_TWIN, "*") and _has_mark(_TWIN, find_caller().key.command)
 
 
-def find_records() -> Path | None:
+def find_records_folder() -> Path | None:
     """Return the folder in which trainings without snapshots leave word for later starts of this job. None outside of a job."""
     root = os.environ.get("KEEPSTEP_CHECKPOINT_DIR") or os.environ.get("KEEPSTEP_SHM")
     return Path(root, f".stepped-down-{os.environ.get('KEEPSTEP_JOB_ID', '')}") if root else None
 
 
 def _leave_mark(kind: str, command: str) -> None:
-    if folder := find_records():
+    if folder := find_records_folder():
         with contextlib.suppress(OSError):  # a restart still looks for running rivals
             folder.mkdir(exist_ok=True)
             (folder / f"{kind}-{command}").touch()
@@ -105,6 +105,6 @@ def _leave_mark(kind: str, command: str) -> None:
 
 def _has_mark(kind: str, command: str) -> bool:
     with contextlib.suppress(OSError):
-        if folder := find_records():
+        if folder := find_records_folder():
             return any(folder.glob(f"{kind}-{command}"))
     return False

@@ -12,44 +12,44 @@ import time
 from functools import partial
 from typing import Any
 
-from keepstep.common.network.agreement import Agreement
+from keepstep.common.network.agreement import RankAgreement
 from keepstep.common.protection_reports import COUNTING, FOLLOWS_STEP_DOWN, publish_protection, require_protection, withdraw_protection
 from keepstep.common.tracker_flush import FLUSHERS, flush_trackers
 from keepstep.compat import call_after_fork
-from keepstep.frameworks.base import Adapter
+from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase, Source
-from keepstep.rank.concurrent_trainings import has_rivals
-from keepstep.rank.reporting.reporter import Reporter
-from keepstep.rank.snapshotting.snapshots import Snapshots
-from keepstep.rank.stages.handover import release
-from keepstep.rank.stages.restore import FIXED_SHARDS, KEEPS_SIZE, indivisible
-from keepstep.rank.stages.sequence import Stages
-from keepstep.rank.stages.stage import Stage
+from keepstep.rank.concurrent_trainings import has_secondary_trainings
+from keepstep.rank.reporting.reporter import RankReporter
+from keepstep.rank.snapshotting.snapshots import StageSnapshotter
+from keepstep.rank.stages.handover import release_checkpoints
+from keepstep.rank.stages.restore import FIXED_SHARDS, KEEPS_SIZE, find_indivisible_part
+from keepstep.rank.stages.sequence import StageSequence
+from keepstep.rank.stages.stage import TrainingStage
 from keepstep.rank.stages.window_watch import LONGEST_WINDOW
-from keepstep.rank.stop import Stop
+from keepstep.rank.stop import StopHandler
 from keepstep.reasons import EventReason
 from keepstep.snapshot.writing.admission import NoRoomForSnapshots
-from keepstep.state.stage_hyperparameters import Hyperparameters
+from keepstep.state.stage_hyperparameters import HyperparameterHashes
 from keepstep.state.tree import CAPTURE_ERRORS, StateError, StateUnavailable
 
 END_NOT_SAVED = "KeepStep cannot save the trainer's last step {step} ({error}). A restart repeats the steps since its newest snapshot"
 
 
-class Session:
+class RankSession:
     """Each stage gets a new ``stage`` and new ``snapshots``, so don't keep them."""
 
-    def __init__(self, environment: RankConfig, framework: Adapter) -> None:
+    def __init__(self, environment: RankConfig, framework: FrameworkAdapter) -> None:
         place = environment.place
         self.environment, self.framework = environment, framework
-        self.reporter = reporter = Reporter(environment)
+        self.reporter = reporter = RankReporter(environment)
         self.warn = reporter.warn
         started_at = reporter.earlier.started_at if reporter.earlier else 0.0
-        self.stages = Stages.take_over_or_exit(environment, started_at, framework.store, self.warn)
-        self.agreement = Agreement(framework.store, place.rank, place.world_size, f"{environment.store_secret}/{place.generation}")
-        self.stop = Stop(self.agreement, is_alone=place.world_size == 1 or framework.store is None)
+        self.stages = StageSequence.take_over_or_exit(environment, started_at, framework.store, self.warn)
+        self.agreement = RankAgreement(framework.store, place.rank, place.world_size, f"{environment.store_secret}/{place.generation}")
+        self.stop = StopHandler(self.agreement, is_alone=place.world_size == 1 or framework.store is None)
         self.is_unasked = False  # a trainer's callback has started it, and the script has not called keepstep.start
         self._failed = self._has_ended_stage = self._has_left_trainer = self._expects_plain_loop = False
         self._new_stage(self.stages.job_steps)
@@ -58,8 +58,8 @@ class Session:
     # -- stages
 
     def _new_stage(self, job_steps: int) -> None:
-        self.stage = Stage(self.framework, self.stages, self.reporter, job_steps)
-        self.snapshots = Snapshots(self.environment, self.framework, self.stages, self.stage, self.agreement, self.reporter)
+        self.stage = TrainingStage(self.framework, self.stages, self.reporter, job_steps)
+        self.snapshots = StageSnapshotter(self.environment, self.framework, self.stages, self.stage, self.agreement, self.reporter)
 
     def begin_stage(self, parts: dict[str, Any], elastic: bool) -> str:
         """End the current stage, and restore the next one into ``parts``. Return the ``Source`` of its state. Raises StateError."""
@@ -76,7 +76,7 @@ class Session:
                 self.snapshots.verifier.begin(saved.own if saved else None)
                 if saved:
                     self.snapshots.resume(saved.own)
-        if self.reporter.board and stage.elastic and (problem := indivisible(stage.parts)):
+        if self.reporter.board and stage.elastic and (problem := find_indivisible_part(stage.parts)):
             self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
             stage.elastic = False
         if self.reporter.board and stage.elastic and (problem := self.framework.fixed_size()):
@@ -84,7 +84,7 @@ class Session:
             stage.elastic = False
         if not self.stages.is_replayed:
             self.reporter.restored(stage.elastic)
-        if environment.shm and (has_rivals() or withdraw_protection(environment)):  # a rival's level stays
+        if environment.shm and (has_secondary_trainings() or withdraw_protection(environment)):  # a rival's level stays
             stage.attach(FOLLOWS_STEP_DOWN, lambda: True)
         stage.step_ended = time.perf_counter()
         return environment.restore.source if saved and environment.restore else Source.NONE
@@ -113,7 +113,7 @@ class Session:
         if self.snapshots.is_guarded and not self.stage.delays_snapshot:
             self.snapshots.probe()
             self.snapshots.overdue = True
-        release(shm)
+        release_checkpoints(shm)
 
     def end_stage(self) -> None:
         """End the current stage, if there is one. ``keepstep.start`` and ``run.restore`` call it."""
@@ -125,7 +125,7 @@ class Session:
             if self._has_left_trainer:
                 self.reporter.set_phase(RankPhase.START)
             return
-        self.snapshots.land()
+        self.snapshots.wait_for_copy()
         if not self.stage.weights.changed_since_step():
             self.save_last_step(is_regular=False)
             self.snapshots.digest_last_step()  # the checkpoints of later stages hold it
@@ -139,7 +139,7 @@ class Session:
         self.end_stage()
         if self.stop.requested:
             raise SystemExit(0)
-        self.stages.upcoming = Hyperparameters()
+        self.stages.upcoming = HyperparameterHashes()
         self.stop.is_watched = False
         if counting := sys.modules.get(COUNTING):
             counting.count_steps()
@@ -147,7 +147,7 @@ class Session:
     def release_parts(self) -> None:
         """End the stage of a trainer that has finished, so that the script can free its model and optimizer."""
         if self.stage.stepped and self.snapshots.writer is not None:
-            self.snapshots.land()
+            self.snapshots.wait_for_copy()
             self.snapshots.pin_newest()
         if self.stage.restored:
             self.end_stage()
@@ -205,7 +205,7 @@ class Session:
     def abandon_stage(self) -> int:
         """End a stage whose state cannot be saved. Its newest snapshot stays. Return the stage's steps in that one, or 0."""
         stage, stages = self.stage, self.stages
-        self.snapshots.land()
+        self.snapshots.wait_for_copy()
         step, snapshot = max(stage.job_steps, stages.job_steps), self.snapshots.newest_step
         if self.snapshots.writer is not None:
             step, snapshot = self.agreement.abandonment(stages.begun) or (step, snapshot)
@@ -243,7 +243,7 @@ class Session:
         if self.stop.requested or stage.delays_snapshot:
             return
         if writer is not None:
-            self.snapshots.land()
+            self.snapshots.wait_for_copy()
             # Gradients of an open accumulation window cannot be divided among another number of ranks.
             if self.framework.capture(stage.parts)[1].window and stage.job_steps < requested_step + LONGEST_WINDOW:
                 return
@@ -260,7 +260,7 @@ class Session:
     def save_last_step(self, is_regular: bool = True) -> None:
         """Take a snapshot of the last step now, unless the next step has begun. ``is_regular``: no other code has run since that step."""
         stage, writer = self.stage, self.snapshots.writer
-        self.snapshots.land()
+        self.snapshots.wait_for_copy()
         if stage.delays_snapshot and (is_regular or self.stop.requested):
             return
         if writer is not None and writer.newest < stage.job_steps and not self.stages.is_replayed and self._between_steps():
@@ -340,7 +340,7 @@ class Session:
             return True
         if not (self.is_unasked and self._has_left_trainer):
             return False
-        self.snapshots.land()
+        self.snapshots.wait_for_copy()
         self._hand_over()  # a parent may go on with another training
         self.reporter.set_phase(RankPhase.DONE)
         return True

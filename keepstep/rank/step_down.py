@@ -25,8 +25,8 @@ from keepstep.reasons import EventReason
 from keepstep.state.tree import StateError
 
 if TYPE_CHECKING:
-    from keepstep.rank.session import Session
-    from keepstep.rank.stages.sequence import Stages
+    from keepstep.rank.session import RankSession
+    from keepstep.rank.stages.sequence import StageSequence
 STATE_IGNORED = (
     "KeepStep has saved step {step}, but this training would ignore that state and start over. {reason}. "
     "Use the script and the libraries that saved the state, or submit a new job"
@@ -57,13 +57,13 @@ def _print_unless_repeated(text: str) -> None:
 
 def step_aside(report: ProtectionReport) -> None:
     """Like ``step_down``, for a training beside which another one may take snapshots. Raises ProtectionTooLow."""
-    from keepstep.rank.concurrent_trainings import mark_rival
+    from keepstep.rank.concurrent_trainings import mark_secondary_training
 
     environment = read_environment()
     if environment.shm is None:
         return
     if report.level.is_below(environment.min_protection):
-        mark_rival()  # so that the other one does not withdraw the refusal
+        mark_secondary_training()  # so that the other one does not withdraw the refusal
     publish_protection(environment, report)
     stepped_aside.add(threading.get_native_id())
     text = f"A training has no snapshots, and its protection is {report.level}. {report.text}"
@@ -77,7 +77,7 @@ def step_aside(report: ProtectionReport) -> None:
 def _mark_if_beside(environment: RankConfig) -> bool:
     """Return whether another process may take this rank's snapshots meanwhile."""
     from keepstep.rank.claim import is_worker
-    from keepstep.rank.concurrent_trainings import is_rival, mark_rival
+    from keepstep.rank.concurrent_trainings import is_secondary_training, mark_secondary_training
 
     if environment.shm is None:
         return False
@@ -86,9 +86,9 @@ def _mark_if_beside(environment: RankConfig) -> bool:
     with contextlib.suppress(OSError):
         status = _read_status(environment)
         if is_reporting(status) and not status.has_left_trainer:
-            mark_rival()
+            mark_secondary_training()
             return True
-    return is_rival()
+    return is_secondary_training()
 
 
 def _read_status(environment: RankConfig) -> StatusView:
@@ -136,20 +136,20 @@ def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_aband
         board.detach()
 
 
-def _find_session() -> Session | None:
+def _find_session() -> RankSession | None:
     run = getattr(sys.modules.get("keepstep.run"), "_started", None)
     return None if run is None else run._session
 
 
-def open_stages() -> Stages:
+def open_stages() -> StageSequence:
     """End the current stage, and return this rank's stages, also if the process has not joined the job."""
-    from keepstep.rank.stages.sequence import Stages  # most scripts that step down never need it
+    from keepstep.rank.stages.sequence import StageSequence  # most scripts that step down never need it
 
     if session := _find_session():
         session.end_stage()
         return session.stages
     environment = read_environment()
-    return Stages.take_over_or_exit(environment, _read_status(environment).started_at, None, lambda *_: None)
+    return StageSequence.take_over_or_exit(environment, _read_status(environment).started_at, None, lambda *_: None)
 
 
 def _is_state_due() -> bool:

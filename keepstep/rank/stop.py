@@ -8,13 +8,13 @@ import time
 from collections.abc import Callable
 from types import FrameType
 
-from keepstep.common.network.agreement import Agreement
+from keepstep.common.network.agreement import RankAgreement
 
 
-class Stop:
+class StopHandler:
     """``is_alone``: this rank cannot agree with any other, so it stops as soon as it is asked to."""
 
-    def __init__(self, agreement: Agreement, is_alone: bool) -> None:
+    def __init__(self, agreement: RankAgreement, is_alone: bool) -> None:
         self._agreement, self._is_alone = agreement, is_alone
         self.requested = False
         self.is_watched = True  # False: no loop asks ``run.should_stop``, so SIGTERM must end the process as usual

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from typing_extensions import TypedDict
 
-from keepstep.schemas.formats import Schema, Time
+from keepstep.schemas.formats import SchemaKeywords, Time
 from keepstep.schemas.jobs import Outcome
 
 
@@ -77,7 +77,7 @@ class Ledger(Totals):
     """Time spent waiting for nodes. It costs nothing."""
     suspended_seconds: float
     """Time spent suspended. It costs nothing."""
-    ettr: Annotated[float | None, Schema(deprecated=True)]
+    ettr: Annotated[float | None, SchemaKeywords(deprecated=True)]
     """Deprecated: use `goodput` and `queued_seconds`."""
     verdict: Verdict
     """What limits the speed of the job's steps."""

@@ -4,5 +4,5 @@ from __future__ import annotations
 
 from typing import Literal, get_args
 
-Fault = Literal["kill", "stop", "hang", "oom", "exit", "agent", "corrupt_checkpoint"]
-FAULTS: tuple[Fault, ...] = get_args(Fault)
+DrillFault = Literal["kill", "stop", "hang", "oom", "exit", "agent", "corrupt_checkpoint"]
+FAULTS: tuple[DrillFault, ...] = get_args(DrillFault)

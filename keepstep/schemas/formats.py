@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Annotated, Any
 
 
-class Schema:
+class SchemaKeywords:
     """Keywords for the JSON schema of a field, for use in ``Annotated``. The server's pydantic finds the hook by its name."""
 
     def __init__(self, **keywords: Any) -> None:
@@ -16,4 +16,4 @@ class Schema:
         return generate(field) | self._keywords
 
 
-Time = Annotated[str, Schema(format="date-time", examples=["2026-01-31T12:00:00.123Z"])]
+Time = Annotated[str, SchemaKeywords(format="date-time", examples=["2026-01-31T12:00:00.123Z"])]

@@ -6,11 +6,11 @@ from typing import Annotated, Literal
 
 from typing_extensions import TypedDict
 
-from keepstep.schemas.formats import Schema, Time
+from keepstep.schemas.formats import SchemaKeywords, Time
 from keepstep.schemas.jobs import Event, FailureClass
 
 Source = Literal["memory", "peer", "storage", "none"]
-_Class = Annotated[FailureClass, Schema(description="Class of the failure. Decides which restart budget it counts against.")]
+_Class = Annotated[FailureClass, SchemaKeywords(description="Class of the failure. Decides which restart budget it counts against.")]
 _Blame = TypedDict("_Blame", {"class": _Class})  # no class can have a field of this name
 
 

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from typing_extensions import TypedDict
 
-from keepstep.schemas.formats import Schema, Time
+from keepstep.schemas.formats import SchemaKeywords, Time
 
 NodeState = Literal["READY", "UNREACHABLE"]
 NodeStatus = Literal["healthy", "warning", "cordoned", "draining", "drained", "lost"]
@@ -18,7 +18,7 @@ CheckStatus = Literal["passed", "failed", "skipped", "unknown"]
 class Condition(TypedDict):
     """One fact about a node's health."""
 
-    type: Annotated[str, Schema(examples=["XidFatal"])]
+    type: Annotated[str, SchemaKeywords(examples=["XidFatal"])]
     subject: str
     """The part of the node, such as `GPU 3`. Empty for the whole node."""
     status: Literal["true", "unknown"]

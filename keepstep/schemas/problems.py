@@ -6,13 +6,13 @@ from typing import Annotated
 
 from typing_extensions import TypedDict
 
-from keepstep.schemas.formats import Schema
+from keepstep.schemas.formats import SchemaKeywords
 
 
 class FieldProblem(TypedDict):
     """One bad field."""
 
-    field: Annotated[str, Schema(examples=["resources.nodes"])]
+    field: Annotated[str, SchemaKeywords(examples=["resources.nodes"])]
     """Dotted name, such as `resources.nodes`; empty for the whole body."""
     message: str
     """What is wrong, the limit and the remedy."""
@@ -27,7 +27,7 @@ class Problem(TypedDict):
     """The HTTP status in words."""
     status: int
     """The HTTP status."""
-    code: Annotated[str, Schema(examples=["job_not_found"])]
+    code: Annotated[str, SchemaKeywords(examples=["job_not_found"])]
     """Stable token for programs."""
     detail: str
     """What happened and what to do, in a sentence."""

@@ -7,13 +7,13 @@ import sys
 from functools import lru_cache
 from typing import Any
 
-from keepstep.state.tree import is_torch
+from keepstep.state.tree import is_torch_tensor
 
 SAMPLED = 64
 NNX_CLASSES = ("flax.nnx.Pytree", "flax.nnx.Object")  # the base class, and its older name
 
 
-def is_a(value: Any, *names: str) -> bool:
+def isinstance_by_name(value: Any, *names: str) -> bool:
     """Whether the value is of a class such as "torch.Tensor", without importing its module or running any code of the value."""
     kind: Any = type(value)
     return _is_subclass(kind, names)
@@ -26,73 +26,73 @@ def _is_subclass(kind: type, names: tuple[str, ...]) -> bool:
 
 
 def is_variable(value: Any) -> bool:
-    return is_a(value, "tensorflow.Variable", "keras.Variable")
+    return isinstance_by_name(value, "tensorflow.Variable", "keras.Variable")
 
 
-def is_jax(value: Any) -> bool:
+def is_jax_array(value: Any) -> bool:
     array = getattr(sys.modules.get("jax"), "Array", None)
-    return array is not None and issubclass(type(value), array) and not is_a(value, "jax.core.Tracer")
+    return array is not None and issubclass(type(value), array) and not isinstance_by_name(value, "jax.core.Tracer")
 
 
 def is_number(value: Any) -> bool:
-    return is_a(value, "builtins.int", "builtins.float", "numpy.integer", "numpy.floating")
+    return isinstance_by_name(value, "builtins.int", "builtins.float", "numpy.integer", "numpy.floating")
 
 
 def is_array(value: Any) -> bool:
-    if is_a(value, "numpy.ndarray"):
+    if isinstance_by_name(value, "numpy.ndarray"):
         return not value.dtype.hasobject and value.dtype.kind not in "SUMm"
-    return is_a(value, "torch.Tensor", "tensorflow.Tensor") or is_jax(value) or is_variable(value)
+    return isinstance_by_name(value, "torch.Tensor", "tensorflow.Tensor") or is_jax_array(value) or is_variable(value)
 
 
 def inner_tensors(tensor: Any) -> dict[str, Any]:
     """Return the tensors that a tensor subclass consists of, by attribute. Empty for any other tensor."""
     if not hasattr(type(tensor), "__tensor_flatten__") or tensor.layout is not sys.modules["torch"].strided:
         return {}
-    return {name: inner for name in tensor.__tensor_flatten__()[0] if is_torch(inner := getattr(tensor, name))}
+    return {name: inner for name in tensor.__tensor_flatten__()[0] if is_torch_tensor(inner := getattr(tensor, name))}
 
 
-def local(array: Any) -> Any:
+def local_shard(array: Any) -> Any:
     """Return the piece that this rank owns of a DTensor, a distributed variable, or a parameter that DeepSpeed has partitioned.
 
     For a tensor subclass, return the largest tensor inside."""
-    if is_a(array, "torch.distributed.tensor.DTensor"):
-        return local(array._local_tensor)
+    if isinstance_by_name(array, "torch.distributed.tensor.DTensor"):
+        return local_shard(array._local_tensor)
     if is_variable(array):  # reading all replicas may start a collective
         inner = vars(array).get("_value", vars(array).get("_variable", array))
         return (getattr(inner, "__dict__", {}).get("_values") or [array])[0]
-    if not is_torch(array):
+    if not is_torch_tensor(array):
         return array
     if inner := inner_tensors(array):
-        return local(max(inner.values(), key=lambda tensor: tensor.numel()))
+        return local_shard(max(inner.values(), key=lambda tensor: tensor.numel()))
     return getattr(array, "ds_tensor", array)
 
 
-def size(array: Any) -> int:
-    return math.prod(local(array).shape)
+def local_size(array: Any) -> int:
+    return math.prod(local_shard(array).shape)
 
 
-def span(array: Any) -> tuple[str, int, int] | None:
+def memory_span(array: Any) -> tuple[str, int, int] | None:
     """Return (device, first address, end address), or None if we cannot know them."""
-    array = local(array)
-    if is_a(array, "numpy.ndarray"):
+    array = local_shard(array)
+    if isinstance_by_name(array, "numpy.ndarray"):
         start = array.__array_interface__["data"][0]
         return "cpu", start, start + array.nbytes
     try:
-        return (str(array.device), start, start + array.nbytes) if is_torch(array) and (start := array.data_ptr()) else None
+        return (str(array.device), start, start + array.nbytes) if is_torch_tensor(array) and (start := array.data_ptr()) else None
     except RuntimeError:  # sparse, or a wrapper without storage
         return None
 
 
-def sample(array: Any) -> Any:
+def sample_values(array: Any) -> Any:
     """Return up to SAMPLED values from fixed places as a NumPy array, or None if they cannot be read. This waits for a GPU."""
     import numpy as np
 
     try:
-        array = local(array)
-        if not is_torch(array):
+        array = local_shard(array)
+        if not is_torch_tensor(array):
             array = np.asarray(array)
-        places = np.linspace(0, size(array) - 1, min(size(array), SAMPLED)).astype(np.int64)
-        if not is_torch(array):
+        places = np.linspace(0, local_size(array) - 1, min(local_size(array), SAMPLED)).astype(np.int64)
+        if not is_torch_tensor(array):
             return array.flat[places].astype(np.float64 if array.dtype.kind != "c" else np.complex128)
         if not array.untyped_storage().size() or array.is_complex():  # fully_shard frees the memory of gathered parameters
             return None
@@ -103,6 +103,6 @@ def sample(array: Any) -> Any:
         return None
 
 
-def equal(first: Any, second: Any) -> bool:
+def samples_equal(first: Any, second: Any) -> bool:
     """Whether two samples are the same."""
     return first is not None and second is not None and bool(sys.modules["numpy"].array_equal(first, second, equal_nan=True))

@@ -17,8 +17,8 @@ from functools import cache
 from typing import Any
 
 from keepstep.reasons import EventReason
-from keepstep.state.elastic import same
-from keepstep.state.tree import SCALARS, flatten, unflatten
+from keepstep.state.elastic import trees_equal
+from keepstep.state.tree import SCALARS, flatten_tree, unflatten_tree
 
 CHANGED = "Settings have changed since the restored state was saved: {changes}"
 KEPT = "not applied, because training has changed it to {saved}"
@@ -28,31 +28,31 @@ LISTED = 12  # changes in one event
 
 
 @dataclass(frozen=True)
-class Change:
+class HyperparameterChange:
     name: str
     old: Any
     new: Any
     note: str = ""
 
     def __str__(self) -> str:
-        return f"{self.name} from {shown(self.old)} to {shown(self.new)}" + (f" ({self.note})" if self.note else "")
+        return f"{self.name} from {format_value(self.old)} to {format_value(self.new)}" + (f" ({self.note})" if self.note else "")
 
 
-def shown(value: Any) -> str:
+def format_value(value: Any) -> str:
     if isinstance(value, Counter):
         value = sorted(value.elements())
     return f"{value:g}" if isinstance(value, float) else str(value)[:80]
 
 
-def plain(value: Any) -> Any:
+def to_plain_value(value: Any) -> Any:
     """Return a tree of Python values that stands for ``value`` in a comparison."""
     if type(value) in SCALARS and type(value) is not bytes:  # pickles of equal values may differ
         return value
     if isinstance(value, dict):
-        items = {key if type(key) in (str, int) else str(key): plain(item) for key, item in value.items()}
+        items = {key if type(key) in (str, int) else str(key): to_plain_value(item) for key, item in value.items()}
         return Counter(items) if isinstance(value, Counter) else items
     if isinstance(value, list | tuple):
-        return (list if isinstance(value, list) else tuple)(map(plain, value))
+        return (list if isinstance(value, list) else tuple)(map(to_plain_value, value))
     if hasattr(value, "shape") and hasattr(value, "tolist"):
         size = math.prod(value.shape)
         sample = value.reshape(-1)[:: size // SAMPLED | 1].tolist()
@@ -60,28 +60,31 @@ def plain(value: Any) -> Any:
     return type(value).__name__
 
 
-def changes_between(name: str, old: Any, new: Any) -> Iterator[Change]:
-    """Yield the differences of two results of ``plain``. An entry that only one has is none."""
+def find_changes(name: str, old: Any, new: Any) -> Iterator[HyperparameterChange]:
+    """Yield the differences of two results of ``to_plain_value``. An entry that only one has is none."""
     if type(old) is dict and type(new) is dict:
         for key in old:
-            yield from changes_between(f"{name}.{str(key).lstrip('_')}", old[key], new[key]) if key in new else ()
+            yield from find_changes(f"{name}.{str(key).lstrip('_')}", old[key], new[key]) if key in new else ()
     elif type(old) is list and type(new) is list and len(old) == len(new) and not SCALARS.issuperset(map(type, old)):
         for i, pair in enumerate(zip(old, new, strict=True)):
-            yield from changes_between(f"{name}.{i}", *pair)
-    elif old != new and not same(old, new):
-        yield Change(name, old, new)
+            yield from find_changes(f"{name}.{i}", *pair)
+    elif old != new and not trees_equal(old, new):
+        yield HyperparameterChange(name, old, new)
 
 
-def merged(old: Any, new: Any, saved: Any) -> Any:
-    """Return the tree ``saved`` with the values that the script has changed and training has not. ``old`` is a result of ``plain``."""
-    if same(old, plain(new)):
+def merge_changes(old: Any, new: Any, saved: Any) -> Any:
+    """Return the tree ``saved`` with the values that the script has changed and training has not.
+
+    ``old`` is a result of ``to_plain_value``.
+    """
+    if trees_equal(old, to_plain_value(new)):
         return saved
     if type(old) is type(new) is type(saved) is dict:
-        return {key: merged(old[key], new[key], item) if key in old and key in new else item for key, item in saved.items()}
-    return new if same(old, plain(saved)) else saved
+        return {key: merge_changes(old[key], new[key], item) if key in old and key in new else item for key, item in saved.items()}
+    return new if trees_equal(old, to_plain_value(saved)) else saved
 
 
-def rescaled(old: float, new: float, saved: float) -> float:
+def rescale_rate(old: float, new: float, saved: float) -> float:
     """Return the rate ``new``, reduced by the factor by which training has reduced ``old`` to ``saved``."""
     if new == old:
         return saved
@@ -107,7 +110,7 @@ def _arguments(owner: Any) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if type(value) in (int, float) and name in _constructor_arguments(kind)}
 
 
-class Settings:
+class PartHyperparameters:
     """The settings of the parts. Create it before they are restored. Subclasses add the optimizers of a framework."""
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
@@ -117,8 +120,8 @@ class Settings:
         self._arguments = {name: found for name, owner in self._objects.items() if (found := _arguments(owner))}
         self._text: str | None = None
         self._old: dict[str, Any] = {}
-        self._optimizer_changes: list[Change] = []
-        self._argument_changes: list[Change] = []
+        self._optimizer_changes: list[HyperparameterChange] = []
+        self._argument_changes: list[HyperparameterChange] = []
         self.is_other_job = False  # than the one that saved the restored state
         self.is_rebuilt = False  # the script may have built its parts as they were at the restored step
 
@@ -127,10 +130,10 @@ class Settings:
         return hasattr(type(part), "load_state_dict")
 
     def optimizers(self) -> dict[str, Any]:
-        """Return the settings of the optimizers by name, as results of ``plain``."""
+        """Return the settings of the optimizers by name, as results of ``to_plain_value``."""
         return {}
 
-    def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[Change]]:
+    def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[HyperparameterChange]]:
         """Apply what has changed since ``optimizers`` returned ``old``. Return the parts and the changes."""
         return parts, []
 
@@ -138,7 +141,7 @@ class Settings:
         """Record the settings of optimizers that have replaced others."""
         self._text = None
 
-    def find_overwritten(self) -> list[Change]:
+    def find_overwritten(self) -> list[HyperparameterChange]:
         """Return the rates that the script has set itself between ``merge_optimizers`` and the end of its first step."""
         return []
 
@@ -146,12 +149,12 @@ class Settings:
         """Return the record for a snapshot. It is text, so that snapshots need not walk through it."""
         if self._text is None:
             record = {"arguments": self._arguments, "optimizers": self.optimizers()}
-            self._text = json.dumps(flatten(record)[0])
+            self._text = json.dumps(flatten_tree(record)[0])
         return self._text
 
     def load(self, text: str | None, is_other_job: bool, is_rebuilt: bool = False) -> None:
         """Take the record of the restored snapshot, a result of ``state``."""
-        self._old = unflatten(json.loads(text), []) if text else {}
+        self._old = unflatten_tree(json.loads(text), []) if text else {}
         self.is_other_job, self.is_rebuilt = is_other_job, is_rebuilt
 
     def merge(self, parts: dict[str, Any]) -> dict[str, Any]:
@@ -161,12 +164,12 @@ class Settings:
             self._argument_changes = list(self._merge_arguments(self._old["arguments"]))
         return parts
 
-    def _merge_arguments(self, before: dict[str, Any]) -> Iterator[Change]:
+    def _merge_arguments(self, before: dict[str, Any]) -> Iterator[HyperparameterChange]:
         for name, arguments in self._arguments.items():
             owner = self._objects[name]
             for key, new in arguments.items():
                 old, saved = before.get(name, {}).get(key, new), getattr(owner, key, new)
-                if old == new or same(old, new) or (saved == new and name not in self._owners):
+                if old == new or trees_equal(old, new) or (saved == new and name not in self._owners):
                     continue
                 note = ""
                 if saved == old and self.is_other_job:
@@ -175,8 +178,8 @@ class Settings:
                     note = NEEDS_RETRY
                     arguments[key], self._text = old, None  # so that a retry still sees the change
                 elif saved != new:
-                    note = KEPT.format(saved=shown(saved))
-                yield Change(f"{name}.{key}", old, new, note)
+                    note = KEPT.format(saved=format_value(saved))
+                yield HyperparameterChange(f"{name}.{key}", old, new, note)
 
     @property
     def changed_names(self) -> list[str]:
@@ -193,9 +196,9 @@ class Settings:
         """Return what the job should report. Call it once, in the first step."""
         self._old = {}
         changes = self.find_overwritten() + self._optimizer_changes + self._argument_changes
-        return [(EventReason.SETTINGS_CHANGED, CHANGED.format(changes=listed(changes)))] if changes else []
+        return [(EventReason.SETTINGS_CHANGED, CHANGED.format(changes=format_changes(changes)))] if changes else []
 
 
-def listed(changes: Sequence[Change]) -> str:
+def format_changes(changes: Sequence[HyperparameterChange]) -> str:
     more = f"; and {len(changes) - LISTED} more" if len(changes) > LISTED else ""
     return "; ".join(map(str, changes[:LISTED])) + more

@@ -15,40 +15,44 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from keepstep.accelerators.torch_build import accelerator_type
-from keepstep.state.arrays import inner_tensors, is_a, span
-from keepstep.state.rank_local import OwnState
-from keepstep.state.saved_arrays import Reads, SavedArray, with_arrays
-from keepstep.state.sequences import is_named
-from keepstep.state.tree import MAX_DEPTH, SCALARS, is_torch
+from keepstep.state.arrays import inner_tensors, isinstance_by_name, memory_span
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_arrays import ReadBatch, SavedArray, replace_arrays
+from keepstep.state.sequences import is_named_tuple
+from keepstep.state.tree import MAX_DEPTH, SCALARS, is_torch_tensor
 
-Path = tuple[Any, ...]
+TreePath = tuple[Any, ...]
 PER_ATTRIBUTE = 10_000  # values that we look at; an attribute may hold a dataset
 
 
-def leaves(tree: Any, path: Path = (), above: tuple[int, ...] = ()) -> Iterator[tuple[Path, Any]]:
+def iter_leaves(tree: Any, path: TreePath = (), above: tuple[int, ...] = ()) -> Iterator[tuple[TreePath, Any]]:
     """Yield what the dicts, lists, deques and tuples of a tree hold, with its path. May leave out scalars."""
-    if not (isinstance(tree, dict | list | deque) or type(tree) is tuple or is_named(tree)) or len(path) > MAX_DEPTH or id(tree) in above:
+    if (
+        not (isinstance(tree, dict | list | deque) or type(tree) is tuple or is_named_tuple(tree))
+        or len(path) > MAX_DEPTH
+        or id(tree) in above
+    ):
         yield path, tree
     elif not SCALARS.issuperset(map(type, tree.values() if isinstance(tree, dict) else tree)):
         for key, item in list(tree.items()) if isinstance(tree, dict) else enumerate(list(tree)):  # a loader's thread may change it
-            yield from leaves(item, (*path, key), (*above, id(tree)))
+            yield from iter_leaves(item, (*path, key), (*above, id(tree)))
 
 
-def label(path: Path) -> str:
+def format_path(path: TreePath) -> str:
     return "/".join(map(str, path))
 
 
-def write(target: Any, value: Any) -> bool:
+def write_in_place(target: Any, value: Any) -> bool:
     """Copy every bit of ``value`` into the array ``target``. Return False if they differ in type or shape."""
     if target is value:
         return True
     if not _fits(target, value):
         return False
-    if not is_torch(target):
+    if not is_torch_tensor(target):
         target[...] = value
     elif inner := inner_tensors(target):
         for name, tensor in inner.items():
-            write(tensor, getattr(value, name))
+            write_in_place(tensor, getattr(value, name))
     else:
         with sys.modules["torch"].inference_mode(target.is_inference()):
             once = tuple(slice(None if stride else 1) for stride in target.stride())  # an expanded tensor refuses a copy
@@ -56,23 +60,23 @@ def write(target: Any, value: Any) -> bool:
     return True
 
 
-def filled(state: Any, given: Any, replaced: Collection[str]) -> Any:
+def fill_in_place(state: Any, given: Any, replaced: Collection[str]) -> Any:
     """Read the saved arrays of ``state`` straight into those of the tree ``given`` that fit, except for the ``replaced`` ones.
 
     Return the state with these in their places."""
     skipped = set(replaced)
     taken: dict[SavedArray, Any] = {}
-    with Reads() as reads:
-        for path, array in leaves(state):
+    with ReadBatch() as reads:
+        for path, array in iter_leaves(state):
             live = leaf_at(given, path)
-            if isinstance(array, SavedArray) and array.can_fill(live) and live.shape == array.shape and label(path) not in skipped:
+            if isinstance(array, SavedArray) and array.can_fill(live) and live.shape == array.shape and format_path(path) not in skipped:
                 reads.add(array, taken.setdefault(array, live))
-    return with_arrays(state, taken)
+    return replace_arrays(state, taken)
 
 
 def _fits(target: Any, value: Any) -> bool:
-    if not (is_torch(target) and is_torch(value)):
-        both = is_a(target, "numpy.ndarray") and is_a(value, "numpy.ndarray")
+    if not (is_torch_tensor(target) and is_torch_tensor(value)):
+        both = isinstance_by_name(target, "numpy.ndarray") and isinstance_by_name(value, "numpy.ndarray")
         return both and target.flags.writeable and (target.shape, target.dtype) == (value.shape, value.dtype)
     if (target.shape, target.dtype, target.layout) != (value.shape, value.dtype, value.layout):
         return False
@@ -86,16 +90,16 @@ def _fits(target: Any, value: Any) -> bool:
 
 
 def _settings(tensor: Any) -> Any:
-    return tensor.placements if is_a(tensor, "torch.distributed.tensor.DTensor") else tensor.__tensor_flatten__()[1]
+    return tensor.placements if isinstance_by_name(tensor, "torch.distributed.tensor.DTensor") else tensor.__tensor_flatten__()[1]
 
 
-class _Original(NamedTuple):
-    path: Path
+class _OriginalArray(NamedTuple):
+    path: TreePath
     array: weakref.ref[Any]
     memory: weakref.ref[Any] | None  # None: the array cannot stand in for another one, even if nothing else uses it
 
 
-class Originals:
+class OriginalArrays:
     """The arrays in the parts as the script has built them. After ``put_back``, it keeps none of them alive."""
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
@@ -103,7 +107,9 @@ class Originals:
         users = Counter(_address(array) for found in self._held.values() for _, array in found)
         users.update(_address(array) for part in parts.values() if self._held for array in _other_arrays(part))
         self._parts = {
-            name: [_Original(path, weakref.ref(array), _memory(array) if users[_address(array)] == 1 else None) for path, array in found]
+            name: [
+                _OriginalArray(path, weakref.ref(array), _memory(array) if users[_address(array)] == 1 else None) for path, array in found
+            ]
             for name, found in self._held.items()
         }
 
@@ -113,7 +119,7 @@ class Originals:
         for name, originals in self._parts.items():
             contents = _contents(parts[name])
             gone = (each for each in originals if (array := each.array()) is None or leaf_at(contents, each.path) is not array)
-            found[name] = [label(each.path) for each in gone if each.memory is None or each.memory() is not None]
+            found[name] = [format_path(each.path) for each in gone if each.memory is None or each.memory() is not None]
         return found
 
     def guess_replaced(self, parts: Mapping[str, Any], in_place: Collection[str]) -> dict[str, list[str]]:
@@ -121,10 +127,10 @@ class Originals:
         found = {}
         for name, held in self._held.items():
             users, is_new = Counter(id(array) for _, array in held), is_tree(parts[name]) and name not in in_place
-            found[name] = [label(path) for path, array in held if is_new or (users[id(array)] > 1 and path[:1] != ("param_groups",))]
+            found[name] = [format_path(path) for path, array in held if is_new or (users[id(array)] > 1 and path[:1] != ("param_groups",))]
         return found
 
-    def put_back(self, parts: dict[str, Any], own: OwnState | None) -> dict[str, Any]:
+    def put_back(self, parts: dict[str, Any], own: RankLocalState | None) -> dict[str, Any]:
         """Copy the arrays of the restored parts into the originals, and put these in their place. Return the parts."""
         held, self._held, parts = self._held, {}, dict(parts)
         if own is None:
@@ -133,19 +139,21 @@ class Originals:
             contents, replaced = _contents(parts[name]), set(own.replaced[name])
             for path, original in found:
                 if (value := leaf_at(contents, path)) is not None:
-                    contents = _with(contents, path, _chosen(original, value, label(path) in replaced, name in own.on_device))
+                    contents = _set_leaf(
+                        contents, path, _choose_array(original, value, format_path(path) in replaced, name in own.on_device)
+                    )
             if is_tree(parts[name]):
                 parts[name] = contents
         return parts
 
 
-def _chosen(original: Any, value: Any, is_replaced: bool, knows_devices: bool) -> Any:
+def _choose_array(original: Any, value: Any, is_replaced: bool, knows_devices: bool) -> Any:
     """Return the original with the restored value, or else that value."""
-    if not (is_torch(original) and is_torch(value)):
-        return original if not is_replaced and write(original, value) else value
+    if not (is_torch_tensor(original) and is_torch_tensor(value)):
+        return original if not is_replaced and write_in_place(original, value) else value
     if value.device != original.device and not knows_devices and not original.is_meta:
         value = value.to(original.device)
-    if not is_replaced and value.device == original.device and write(original, value):
+    if not is_replaced and value.device == original.device and write_in_place(original, value):
         return original
     trains = original.requires_grad and original.is_leaf and (type(original), original.dtype) == (type(value), value.dtype)
     return value.requires_grad_() if trains else value
@@ -154,62 +162,62 @@ def _chosen(original: Any, value: Any, is_replaced: bool, knows_devices: bool) -
 def is_tree(part: Any) -> bool:
     """Whether the part is a plain container or an array, and so its own state."""
     is_container = isinstance(part, dict | list | tuple | deque)
-    return (is_container or is_torch(part) or is_a(part, "numpy.ndarray")) and not hasattr(part, "state_dict")
+    return (is_container or is_torch_tensor(part) or isinstance_by_name(part, "numpy.ndarray")) and not hasattr(part, "state_dict")
 
 
 def _contents(part: Any) -> Any:
     """Return a tree with the part's own containers."""
     if is_tree(part):
         return part
-    if is_a(part, "torch.optim.Optimizer"):
-        local = part.optim if is_a(part, "torch.distributed.optim.ZeroRedundancyOptimizer") else part
+    if isinstance_by_name(part, "torch.optim.Optimizer"):
+        local = part.optim if isinstance_by_name(part, "torch.distributed.optim.ZeroRedundancyOptimizer") else part
         params = (param for group in local.param_groups for param in group["params"])
         state = {i: getattr(local, "state", {}).get(param) for i, param in enumerate(params)}
         return {"state": state, "param_groups": [*part.param_groups, *(() if local is part else local.param_groups)]}
-    if is_a(part, "torch.nn.Module"):
+    if isinstance_by_name(part, "torch.nn.Module"):
         return {name: vars(module) for name, module in part.named_modules()}
     return getattr(part, "__dict__", {})
 
 
-def _arrays(part: Any) -> Iterator[tuple[Path, Any]]:
+def _arrays(part: Any) -> Iterator[tuple[TreePath, Any]]:
     """Yield the arrays of a tree or an optimizer. Of other objects, yield the tensors on an accelerator, except for weights."""
     if is_tree(part):
-        return ((path, leaf) for path, leaf in leaves(part) if is_torch(leaf) or is_a(leaf, "numpy.ndarray"))
-    if is_a(part, "torch.optim.Optimizer"):
-        return ((path, leaf) for path, leaf in leaves(_contents(part)) if is_torch(leaf) and path[2:3] != ("params",))
+        return ((path, leaf) for path, leaf in iter_leaves(part) if is_torch_tensor(leaf) or isinstance_by_name(leaf, "numpy.ndarray"))
+    if isinstance_by_name(part, "torch.optim.Optimizer"):
+        return ((path, leaf) for path, leaf in iter_leaves(_contents(part)) if is_torch_tensor(leaf) and path[2:3] != ("params",))
     if accelerator_type() is None:
         return iter(())
-    if is_a(part, "torch.nn.Module"):  # torchmetrics keeps its state in plain attributes
+    if isinstance_by_name(part, "torch.nn.Module"):  # torchmetrics keeps its state in plain attributes
         found: Any = (((name, key), value) for name, fields in _contents(part).items() for key, value in fields.items())
     else:
         found = _attribute_leaves(_contents(part))
-    return ((path, leaf) for path, leaf in found if is_torch(leaf) and not leaf.is_cpu and not leaf.requires_grad)
+    return ((path, leaf) for path, leaf in found if is_torch_tensor(leaf) and not leaf.is_cpu and not leaf.requires_grad)
 
 
-def _attribute_leaves(fields: Mapping[str, Any]) -> Iterator[tuple[Path, Any]]:
+def _attribute_leaves(fields: Mapping[str, Any]) -> Iterator[tuple[TreePath, Any]]:
     for key, value in list(fields.items()):
         if not (isinstance(value, dict | list | tuple | deque) and len(value) > PER_ATTRIBUTE):
-            yield from islice(leaves(value, (key,)), PER_ATTRIBUTE)
+            yield from islice(iter_leaves(value, (key,)), PER_ATTRIBUTE)
 
 
 def _other_arrays(part: Any) -> list[Any]:
     """Return arrays that ``_arrays`` leaves out, although the part's own ``load_state_dict`` may write into them."""
-    if is_a(part, "torch.nn.Module"):
+    if isinstance_by_name(part, "torch.nn.Module"):
         found = [*part.parameters(), *part.buffers()]
     else:
-        loads = hasattr(part, "load_state_dict") and not is_a(part, "torch.optim.Optimizer")
+        loads = hasattr(part, "load_state_dict") and not isinstance_by_name(part, "torch.optim.Optimizer")
         values = (leaf for _, leaf in _attribute_leaves(getattr(part, "__dict__", {}) if loads else {}))
-        found = [leaf for leaf in values if is_a(leaf, "numpy.ndarray") or (is_torch(leaf) and leaf.is_cpu)]
-    return [each for each in found if not (is_torch(each) and sys.modules["torch"].nn.parameter.is_lazy(each))]
+        found = [leaf for leaf in values if isinstance_by_name(leaf, "numpy.ndarray") or (is_torch_tensor(leaf) and leaf.is_cpu)]
+    return [each for each in found if not (is_torch_tensor(each) and sys.modules["torch"].nn.parameter.is_lazy(each))]
 
 
 def _address(array: Any) -> Any:
-    return (span(array) or ("", id(array)))[:2]
+    return (memory_span(array) or ("", id(array)))[:2]
 
 
 def _memory(array: Any) -> weakref.ref[Any] | None:
     """Return a reference that lives as long as anything uses the memory of an ordinary array."""
-    if not is_torch(array):
+    if not is_torch_tensor(array):
         return weakref.ref(array) if array.flags.owndata else None
     torch = sys.modules["torch"]
     ordinary = type(array) is torch.Tensor and array.layout is torch.strided and not (array.requires_grad or array.is_inference())
@@ -218,7 +226,7 @@ def _memory(array: Any) -> weakref.ref[Any] | None:
     return weakref.ref(array.untyped_storage()) if array.is_contiguous() else None
 
 
-def leaf_at(tree: Any, path: Path) -> Any:
+def leaf_at(tree: Any, path: TreePath) -> Any:
     """Return None if the tree has no such path."""
     for key in path:
         if isinstance(tree, dict):
@@ -228,12 +236,12 @@ def leaf_at(tree: Any, path: Path) -> Any:
     return tree
 
 
-def _with(tree: Any, path: Path, value: Any) -> Any:
+def _set_leaf(tree: Any, path: TreePath, value: Any) -> Any:
     """Put ``value`` at ``path``, and return the tree. Only tuples are rebuilt."""
     if not path:
         return value
     key = path[0]
-    if (item := _with(tree[key], path[1:], value)) is not tree[key]:
+    if (item := _set_leaf(tree[key], path[1:], value)) is not tree[key]:
         if isinstance(tree, tuple):
             return tuple.__new__(type(tree), (*tree[:key], item, *tree[key + 1 :]))
         tree[key] = item

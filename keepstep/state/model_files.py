@@ -59,23 +59,23 @@ def describe_loss(path: str) -> str:
     return (GONE if SOURCES.allows(path) else OUT_OF_REACH).format(path=path)
 
 
-def location() -> dict[str, str]:
+def current_folders() -> dict[str, str]:
     """Return where this process keeps its files, for a snapshot. Each job has its own ``saved`` folder."""
     return {"work": os.getcwd(), "saved": os.environ.get("KEEPSTEP_CHECKPOINT_DIR", "")}
 
 
-class Move:
-    """The way from the result ``before`` of ``location`` to this process. It is false if both have the same folders."""
+class FolderRelocation:
+    """The way from the result ``before`` of ``current_folders`` to this process. It is false if both have the same folders."""
 
     def __init__(self, before: dict[str, str]) -> None:
-        now = location()
+        now = current_folders()
         self.is_same_job = now["saved"] == before["saved"]
         self._folders = [(before[name], new) for name, new in now.items() if before[name] and new and before[name] != new]
 
     def __bool__(self) -> bool:
         return bool(self._folders)
 
-    def relocated(self, path: str) -> str:
+    def relocate_path(self, path: str) -> str:
         """Return the same place in the new folders for an absolute path in the old ones. Return any other string unchanged."""
         for old, new in self._folders:
             if path.startswith(f"{old}/") and not path.startswith(f"{new}/"):
@@ -88,28 +88,28 @@ class Move:
             if not SOURCES.allows(old):
                 print(f"keepstep: This job gets no best model from {old!r}. That needs start_from.job in the same project", flush=True)
                 continue
-            for path in _named_best(old):
+            for path in _find_best_files(old):
                 try:
-                    copy_named_file(path, self.relocated(path), replace=path.endswith(SUFFIXES))
+                    copy_named_file(path, self.relocate_path(path), replace=path.endswith(SUFFIXES))
                 except OSError as error:  # the script may not need it
                     print(f"keepstep: Cannot copy {path} to this job's folder: {error}", flush=True)
 
 
-def _named_best(top: str) -> Iterator[str]:
+def _find_best_files(top: str) -> Iterator[str]:
     for folder, folders, files in islice(os.walk(top), SEARCHED_FOLDERS):
         yield from (os.path.join(folder, name) for name in (*folders, *files) if "best" in name.lower() and not name.startswith("."))
         folders[:] = [name for name in folders if "best" not in name.lower() and not name.startswith(".")]
 
 
 def copy_named_file(source: str, target: str, replace: bool = True) -> bool:
-    """Like ``copy``, for a source that restored state names. It copies nothing from outside of SOURCES."""
+    """Like ``copy_atomically``, for a source that restored state names. It copies nothing from outside of SOURCES."""
     inside = (os.path.join(folder, name) for folder, folders, files in os.walk(source, followlinks=True) for name in (*folders, *files))
     if SOURCES.is_foreign and not (SOURCES.allows(source) and all(map(SOURCES.allows, inside))):
         return os.path.exists(target)
-    return copy(source, target, replace)
+    return copy_atomically(source, target, replace)
 
 
-def copy(source: str, target: str, replace: bool = True) -> bool:
+def copy_atomically(source: str, target: str, replace: bool = True) -> bool:
     """Copy a file or a folder, so that it appears whole or not at all. Return whether ``target`` exists afterwards.
 
     ``replace`` renames a target that came with the job's code, but only once: later, it may be a better model of this job.
@@ -118,7 +118,7 @@ def copy(source: str, target: str, replace: bool = True) -> bool:
         parent = Path(target).absolute().parent
         parent.mkdir(parents=True, exist_ok=True)
         marker = parent / f".{os.path.basename(target)}.copied"
-        with _locked(parent):
+        with _lock_folder(parent):
             if not os.path.exists(target) or (replace and not marker.exists()):
                 fresh = parent / f".copy-{uuid.uuid4().hex}"
                 (shutil.copytree if os.path.isdir(source) else shutil.copy2)(source, fresh)
@@ -131,7 +131,7 @@ def copy(source: str, target: str, replace: bool = True) -> bool:
 
 
 @contextlib.contextmanager
-def _locked(folder: Path) -> Iterator[None]:
+def _lock_folder(folder: Path) -> Iterator[None]:
     import fcntl  # Windows lacks it, and only jobs get here
 
     descriptor = os.open(folder, os.O_RDONLY)

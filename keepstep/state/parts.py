@@ -11,19 +11,19 @@ from collections.abc import Collection
 from numbers import Real
 from typing import Any
 
-from keepstep.state.arrays import is_a
-from keepstep.state.saved_arrays import loaded
-from keepstep.state.sequences import Convert, pack_sequences, unchanged, unpack_sequences
-from keepstep.state.tree import StateError, is_torch
+from keepstep.state.arrays import isinstance_by_name
+from keepstep.state.saved_arrays import load_tree
+from keepstep.state.sequences import NodeConverter, identity, pack_sequences, unpack_sequences
+from keepstep.state.tree import StateError, is_torch_tensor
 
 
-def capture_part(part: Any, convert: Convert = unchanged) -> Any:
+def capture_part(part: Any, convert: NodeConverter = identity) -> Any:
     """Return the state of a part as a snapshot takes it. Our own parts have that form already."""
-    state = state_of(part)
+    state = get_part_state(part)
     return state if type(part).__module__.startswith("keepstep.") else pack_sequences(state, convert)
 
 
-def state_of(part: Any) -> Any:
+def get_part_state(part: Any) -> Any:
     if hasattr(part, "state_dict"):
         return part.state_dict()
     if hasattr(part, "bit_generator"):  # numpy.random.Generator
@@ -35,16 +35,16 @@ def state_of(part: Any) -> Any:
     return part
 
 
-def load_into(part: Any, state: Any, convert: Convert = unchanged) -> Any:
+def restore_part(part: Any, state: Any, convert: NodeConverter = identity) -> Any:
     """Restore ``part`` in place and return it. For a plain tree, return the saved one instead."""
-    state = unpack_sequences(loaded(state), convert)
+    state = unpack_sequences(load_tree(state), convert)
     if hasattr(part, "load_state_dict"):
         part.load_state_dict(state)
     elif hasattr(part, "bit_generator"):
         _check_numpy_position(state)
         part.bit_generator.state = state
     elif hasattr(part, "get_state") and hasattr(part, "set_state"):
-        if is_a(part, "numpy.random.RandomState"):
+        if isinstance_by_name(part, "numpy.random.RandomState"):
             _check_numpy_position(state)
         part.set_state(state)
     elif isinstance(part, random.Random):
@@ -54,7 +54,7 @@ def load_into(part: Any, state: Any, convert: Convert = unchanged) -> Any:
     return part
 
 
-def refill(part: Any, state: Any) -> bool:
+def refill_container(part: Any, state: Any) -> bool:
     """Give a list, dict or deque the contents of ``state``. Return whether the part is such a container, or an array that is ``state``."""
     if type(part) is type(state) is deque:
         if state is not part:
@@ -65,14 +65,17 @@ def refill(part: Any, state: Any) -> bool:
         if state is not part:
             _refill_items(part, state)
         return True
-    return state is part and (is_torch(part) or (type(part).__name__ == "ndarray" and part.flags.writeable))
+    return state is part and (is_torch_tensor(part) or (type(part).__name__ == "ndarray" and part.flags.writeable))
 
 
 def _refill_items(part: Any, state: Any) -> None:
     """Keep the items that can be refilled too, because the script may hold them under other names."""
     old, new = (dict(each.items() if isinstance(each, dict) else enumerate(each)) for each in (part, state))
     shared = {key for key, count in Counter(map(id, old.values())).items() if count > 1}  # as in [[]] * 3
-    items = {key: old[key] if key in old and id(old[key]) not in shared and refill(old[key], item) else item for key, item in new.items()}
+    items = {
+        key: old[key] if key in old and id(old[key]) not in shared and refill_container(old[key], item) else item
+        for key, item in new.items()
+    }
     part.clear()
     if isinstance(part, list):
         part.extend(items.values())
@@ -80,7 +83,7 @@ def _refill_items(part: Any, state: Any) -> None:
         part.update(items)
 
 
-def replaces(value: Any, part: Any) -> bool:
+def is_new_state(value: Any, part: Any) -> bool:
     """Return whether a value that ``run.step`` gets under a part's name is its new state. A number for an object is a metric instead."""
     is_number = isinstance(value, Real) or (_is_array(value) and math.prod(value.shape) == 1)
     return not is_number or _is_array(part) or isinstance(part, Real | str | bytes | list | tuple | dict | None)
@@ -94,38 +97,38 @@ def is_generator(part: Any) -> bool:
     return isinstance(part, random.Random) or hasattr(part, "bit_generator") or (hasattr(part, "get_state") and hasattr(part, "set_state"))
 
 
-def seed_from(drawn: int, rank: int) -> int:
+def derive_seed(drawn: int, rank: int) -> int:
     """Return a seed of 63 bits."""
     import numpy as np
 
     return int(np.random.SeedSequence([drawn, rank]).generate_state(1, np.uint64)[0]) >> 1
 
 
-def derive_random(names: Collection[str], rank: int) -> None:
+def reseed_global_generators(names: Collection[str], rank: int) -> None:
     """Reseed Python's and NumPy's global generators."""
     if "python" in names:
-        random.seed(seed_from(random.getrandbits(62), rank))
+        random.seed(derive_seed(random.getrandbits(62), rank))
     if "numpy" in names:
         import numpy as np
 
-        np.random.seed(seed_from(int(np.random.randint(2**31)), rank) & 0xFFFFFFFF)
+        np.random.seed(derive_seed(int(np.random.randint(2**31)), rank) & 0xFFFFFFFF)
 
 
-def derive_generators(names: Collection[str], parts: dict[str, Any], rank: int) -> None:
+def reseed_generators(names: Collection[str], parts: dict[str, Any], rank: int) -> None:
     for name in parts.keys() & names:
         part = parts[name]
         if isinstance(part, random.Random):
-            part.seed(seed_from(part.getrandbits(62), rank))
+            part.seed(derive_seed(part.getrandbits(62), rank))
         elif hasattr(part, "bit_generator"):
-            part.bit_generator.state = type(part.bit_generator)(seed_from(int(part.integers(2**62)), rank)).state
+            part.bit_generator.state = type(part.bit_generator)(derive_seed(int(part.integers(2**62)), rank)).state
         elif hasattr(part, "manual_seed"):
             drawn = sys.modules["torch"].randint(2**62, (1,), generator=part, device=part.device)
-            part.manual_seed(seed_from(int(drawn), rank))
+            part.manual_seed(derive_seed(int(drawn), rank))
         else:
-            part.seed(seed_from(int(part.randint(2**31)), rank) & 0xFFFFFFFF)
+            part.seed(derive_seed(int(part.randint(2**31)), rank) & 0xFFFFFFFF)
 
 
-def random_state() -> dict[str, Any]:
+def get_random_state() -> dict[str, Any]:
     state = {"python": _python_state(random.getstate())}
     numpy = sys.modules.get("numpy")
     return state if numpy is None else state | {"numpy": numpy.random.get_state(legacy=False)}

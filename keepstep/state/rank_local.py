@@ -12,7 +12,7 @@ REFUSED = {"resize": "refuse"}  # a resize fails unless it is empty
 
 
 @dataclass
-class OwnState:
+class RankLocalState:
     """The field names are keys in checkpoints, so never rename one. A new field needs an empty default, which older checkpoints get."""
 
     parts: dict[str, Any] = field(default_factory=dict, metadata=REBUILT)
@@ -22,16 +22,16 @@ class OwnState:
     lead: list[str] = field(default_factory=list, metadata=DROPPED)  # parts that all ranks take from rank 0 in a resize
     requires_grad: dict[str, dict[str, bool]] = field(default_factory=dict, metadata=COPIED)  # flags that training has changed
     on_device: dict[str, Any] = field(default_factory=dict, metadata=COPIED)  # by part, the tensors that were on an accelerator
-    replaced: dict[str, list[str]] = field(default_factory=dict, metadata=COPIED)  # see ``Originals``
+    replaced: dict[str, list[str]] = field(default_factory=dict, metadata=COPIED)  # see ``OriginalArrays``
     elastic: bool = field(default=False, metadata=DROPPED)  # the script passed elastic=True
     attached: dict[str, Any] = field(default_factory=dict, metadata=COPIED)  # see ``Stage.attach``
-    nonfinite_since: int = field(default=0, metadata=DROPPED)  # see ``Metrics``
+    nonfinite_since: int = field(default=0, metadata=DROPPED)  # see ``MetricPublisher``
     lora: dict[str, str] = field(default_factory=dict, metadata=DROPPED)  # by part, what an export needs to know about its adapter
     has_own_replica: bool = field(default=False, metadata=COPIED)  # replicas differ, so the own tree holds the shared state too
     unknown: dict[str, Any] = field(default_factory=dict, metadata=REFUSED)  # the keys that a later version has added
 
     @classmethod
-    def from_tree(cls, tree: dict[str, Any]) -> OwnState:
+    def from_tree(cls, tree: dict[str, Any]) -> RankLocalState:
         unknown = {key: value for key, value in tree.items() if key not in _KEYS}
         return cls(**{key: tree[key] for key in _KEYS if key in tree}, unknown=unknown)
 
@@ -40,5 +40,5 @@ class OwnState:
         return {"parts": self.parts, "random": self.random} | {key: value for key in _KEYS if (value := getattr(self, key))} | self.unknown
 
 
-ON_RESIZE = {each.name: each.metadata["resize"] for each in fields(OwnState)}  # the import fails if a field does not say it
+ON_RESIZE = {each.name: each.metadata["resize"] for each in fields(RankLocalState)}  # the import fails if a field does not say it
 _KEYS = [name for name in ON_RESIZE if name != "unknown"]

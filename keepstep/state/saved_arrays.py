@@ -12,12 +12,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
-from keepstep.state.tree import MAPPINGS, SCALARS, LeafSpec, StateError, is_torch, numpy_type
+from keepstep.state.tree import MAPPINGS, SCALARS, LeafSpec, StateError, is_torch_tensor, numpy_type
 
 CHUNK = 8 << 20  # bytes per range, unless one row has more
 
 
-class Range(NamedTuple):
+class ArrayRange(NamedTuple):
     """Bytes of the array at ``path``."""
 
     path: str
@@ -25,17 +25,17 @@ class Range(NamedTuple):
     size: int
 
 
-class Holder(Protocol):
+class ArraySource(Protocol):
     """Has the bytes of some arrays. Its methods raise StateUnavailable."""
 
-    def read(self, ranges: Sequence[Range]) -> Iterator[memoryview]:
+    def read(self, ranges: Sequence[ArrayRange]) -> Iterator[memoryview]:
         """Yield the bytes of each range, valid until the next one. They count only once the iteration has ended."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SavedArray:
     spec: LeafSpec
-    holder: Holder
+    holder: ArraySource
     digest: int | None = None  # xxh3 of its bytes, if known
 
     @property
@@ -59,7 +59,7 @@ class SavedArray:
 
     def can_fill(self, target: Any) -> bool:
         """Whether ``target`` is an ordinary array of the same library and element type, with memory for each element."""
-        if not is_torch(target):
+        if not is_torch_tensor(target):
             is_numpy = self.spec.kind == "numpy" and type(target) is getattr(sys.modules.get("numpy"), "ndarray", None)
             return is_numpy and target.flags.writeable and target.dtype == self.dtype
         torch = sys.modules["torch"]
@@ -69,23 +69,23 @@ class SavedArray:
 
 
 class LazyList(Sequence[Any]):
-    """A list in a tree that makes each item at its first use. ``loaded`` turns it into a list."""
+    """A list in a tree that makes each item at its first use. ``load_tree`` turns it into a list."""
 
 
-class _Copy(NamedTuple):
+class _PendingRead(NamedTuple):
     array: SavedArray
-    rows: Range
+    rows: ArrayRange
     within: tuple[slice, ...]  # of the other dimensions
     target: Any
 
 
-class Reads:
+class ReadBatch:
     """Collects copies, and makes them when its ``with`` block ends, with one request to each holder. Raises StateUnavailable."""
 
     def __init__(self) -> None:
-        self._copies: dict[Holder, list[_Copy]] = defaultdict(list)
+        self._copies: dict[ArraySource, list[_PendingRead]] = defaultdict(list)
 
-    def __enter__(self) -> Reads:
+    def __enter__(self) -> ReadBatch:
         return self
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
@@ -95,17 +95,17 @@ class Reads:
 
     def add(self, array: Any, target: Any, box: tuple[slice, ...] = ()) -> None:
         """Fill ``target`` with a box of ``array``, or with all of it. An array that is in memory is copied at once."""
-        target = target.detach() if is_torch(target) else target
+        target = target.detach() if is_torch_tensor(target) else target
         if not isinstance(array, SavedArray):
             target[...] = array[box]
         elif not array.shape:
-            self._copies[array.holder].append(_Copy(array, Range(array.spec.path, 0, array.spec.size), (), target[None]))
+            self._copies[array.holder].append(_PendingRead(array, ArrayRange(array.spec.path, 0, array.spec.size), (), target[None]))
         elif math.prod(target.shape):
             rows, row_size = range(array.shape[0])[box[0] if box else slice(None)], array.spec.size // array.shape[0]
             step = max(1, CHUNK // row_size)
             for at in range(0, len(rows), step):
-                wanted = Range(array.spec.path, rows[at] * row_size, min(step, len(rows) - at) * row_size)
-                self._copies[array.holder].append(_Copy(array, wanted, box[1:], target[at : at + step]))
+                wanted = ArrayRange(array.spec.path, rows[at] * row_size, min(step, len(rows) - at) * row_size)
+                self._copies[array.holder].append(_PendingRead(array, wanted, box[1:], target[at : at + step]))
 
     def new(self, array: SavedArray, device: Any = "cpu") -> Any:
         """Return a new array that will get the bytes. Only a tensor goes to ``device``."""
@@ -118,7 +118,7 @@ class Reads:
         return target
 
 
-def _put(copy: _Copy, data: memoryview) -> None:
+def _put(copy: _PendingRead, data: memoryview) -> None:
     array, _, within, target = copy
     shape, box = (-1, *array.shape[1:]), (slice(None), *within)
     if array.spec.kind != "torch":
@@ -132,29 +132,29 @@ def _put(copy: _Copy, data: memoryview) -> None:
         target.copy_(source)
 
 
-def loaded(tree: Any) -> Any:
+def load_tree(tree: Any) -> Any:
     """Return the tree with new containers, and a new array on the CPU for each SavedArray. Raises StateUnavailable."""
-    with Reads() as reads:
-        made = {array: reads.new(array) for array in saved_arrays(tree)}
-    return with_arrays(tree, {array: new[()] if array.spec.kind == "scalar" else new for array, new in made.items()})
+    with ReadBatch() as reads:
+        made = {array: reads.new(array) for array in iter_saved_arrays(tree)}
+    return replace_arrays(tree, {array: new[()] if array.spec.kind == "scalar" else new for array, new in made.items()})
 
 
-def saved_arrays(tree: Any) -> Iterator[SavedArray]:
+def iter_saved_arrays(tree: Any) -> Iterator[SavedArray]:
     if isinstance(tree, SavedArray):
         yield tree
     elif isinstance(tree, dict | list | tuple | LazyList):
         items = tree.values() if isinstance(tree, dict) else tree
         for item in () if SCALARS.issuperset(map(type, items)) else items:
-            yield from saved_arrays(item)
+            yield from iter_saved_arrays(item)
 
 
-def with_arrays(tree: Any, arrays: dict[SavedArray, Any]) -> Any:
+def replace_arrays(tree: Any, arrays: dict[SavedArray, Any]) -> Any:
     """Return the tree with new containers, and with ``arrays`` in place of their keys."""
     kind = type(tree)
     if kind in MAPPINGS.values():
-        return kind({key: with_arrays(item, arrays) for key, item in tree.items()})
+        return kind({key: replace_arrays(item, arrays) for key, item in tree.items()})
     if kind in (list, tuple):
-        return kind(tree if SCALARS.issuperset(map(type, tree)) else (with_arrays(item, arrays) for item in tree))
+        return kind(tree if SCALARS.issuperset(map(type, tree)) else (replace_arrays(item, arrays) for item in tree))
     if kind is SavedArray:
         return arrays.get(tree, tree)
-    return [with_arrays(item, arrays) for item in tree] if isinstance(tree, LazyList) else tree
+    return [replace_arrays(item, arrays) for item in tree] if isinstance(tree, LazyList) else tree

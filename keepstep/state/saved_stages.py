@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from keepstep.state.rank_local import OwnState
-from keepstep.state.saved_arrays import loaded
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_arrays import load_tree
 from keepstep.state.stage_keys import StageKey
 
 STAGES = "keepstep:stages"
-REPLICA = "keepstep:replica"  # see ``OwnState.has_own_replica``
+REPLICA = "keepstep:replica"  # see ``RankLocalState.has_own_replica``
 HYPERPARAMETERS = "hyperparameters"  # the last field of a key is attached state, because release 0.2 reads no longer keys
-SOURCE_FOLDERS = "source_folders"  # attached to the state of ``start_from`` until its stage saves its own: see ``RestoreFrom``
+SOURCE_FOLDERS = "source_folders"  # attached to the state of ``start_from`` until its stage saves its own: see ``RestoreConfig``
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class SavedStage:
     steps: int
     generators: list[str]
     shared: Any
-    own: OwnState
+    own: RankLocalState
     finished: bool = False  # the script went on to another stage after this step
     reseed: tuple[str, ...] = ()  # random generators that need a new seed, because this rank is new; not saved
 
@@ -37,11 +37,13 @@ class SavedStage:
 
     def loaded(self, parts: bool = True) -> SavedStage:
         """Return it with its saved arrays read, if need be except for those of the ``parts``. Raises StateUnavailable."""
-        own = OwnState(**loaded(vars(self.own) | {"parts": {}}) | {"parts": loaded(self.own.parts) if parts else self.own.parts})
-        return replace(self, shared=loaded(self.shared) if parts else self.shared, own=own)
+        own = RankLocalState(
+            **load_tree(vars(self.own) | {"parts": {}}) | {"parts": load_tree(self.own.parts) if parts else self.own.parts}
+        )
+        return replace(self, shared=load_tree(self.shared) if parts else self.shared, own=own)
 
 
-def pack(stages: Sequence[SavedStage], current: int) -> tuple[dict[str, Any], dict[str, Any]]:
+def pack_stages(stages: Sequence[SavedStage], current: int) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the two trees of a snapshot: (state that is equal on all ranks, state of this rank)."""
     shared, own = stages[current].split()
     if len(stages) > 1:
@@ -53,8 +55,8 @@ def pack(stages: Sequence[SavedStage], current: int) -> tuple[dict[str, Any], di
     return shared, own | {STAGES: rows}
 
 
-def unpack(step: int, shared: dict[str, Any], own: dict[str, Any]) -> tuple[list[SavedStage], int]:
-    """Return the arguments of ``pack`` for the snapshot of the job's ``step``."""
+def unpack_stages(step: int, shared: dict[str, Any], own: dict[str, Any]) -> tuple[list[SavedStage], int]:
+    """Return the arguments of ``pack_stages`` for the snapshot of the job's ``step``."""
     shared, own = dict(shared), dict(own)
     rows = own.pop(STAGES, None) or [([""], step, [], False, None)]  # written before jobs had stages
     others = shared.pop(STAGES, [None])
@@ -65,17 +67,17 @@ def unpack(step: int, shared: dict[str, Any], own: dict[str, Any]) -> tuple[list
     return list(map(_complete_key, stages)), others.index(None)
 
 
-def _join(shared: Any, own: dict[str, Any]) -> tuple[Any, OwnState]:
+def _join(shared: Any, own: dict[str, Any]) -> tuple[Any, RankLocalState]:
     """Undo ``SavedStage.split``."""
     own = dict(own)
-    return own.pop(REPLICA, shared), OwnState.from_tree(own)
+    return own.pop(REPLICA, shared), RankLocalState.from_tree(own)
 
 
 def _complete_key(stage: SavedStage) -> SavedStage:
     return replace(stage, key=replace(stage.key, hyperparameters=str(stage.own.attached.get(HYPERPARAMETERS, ""))))
 
 
-def own_states(own: dict[str, Any]) -> list[tuple[list[str], OwnState]]:
+def list_local_states(own: dict[str, Any]) -> list[tuple[list[str], RankLocalState]]:
     """Return (generators, own state) of each stage, without the shared tree."""
-    stages, _ = unpack(0, {STAGES: [None] * len(own.get(STAGES) or [None])}, own)
+    stages, _ = unpack_stages(0, {STAGES: [None] * len(own.get(STAGES) or [None])}, own)
     return [(stage.generators, stage.own) for stage in stages]

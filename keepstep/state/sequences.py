@@ -13,7 +13,7 @@ from functools import lru_cache
 from operator import attrgetter, itemgetter
 from typing import Any
 
-from keepstep.state.tree import MAPPINGS, MAX_DEPTH, SCALARS, StateError, is_array, is_torch
+from keepstep.state.tree import MAPPINGS, MAX_DEPTH, SCALARS, StateError, is_array, is_torch_tensor
 
 DEQUE = "keepstep:deque"  # ``{DEQUE: its entries, "maxlen": a number or None}``
 NAMED = "keepstep:namedtuple"  # ``{NAMED: [module, class, *fields], "values": a list}``
@@ -29,14 +29,14 @@ MOST_FIELDS = 32
 MOST_GROUPS = 16
 _NUMBER_TYPES = {bool: "bool", int: "int64", float: "float64"}
 _TOO_DEEP = f"state: a part is nested deeper than {MAX_DEPTH} levels, or contains itself. Save a flatter structure"
-Convert = Callable[[Any], Any]
+NodeConverter = Callable[[Any], Any]
 
 
-def unchanged(value: Any) -> Any:
+def identity(value: Any) -> Any:
     return value
 
 
-def pack_sequences(tree: Any, convert: Convert = unchanged, depth: int = 0) -> Any:
+def pack_sequences(tree: Any, convert: NodeConverter = identity, depth: int = 0) -> Any:
     """Return the tree with these nodes. ``convert`` may turn other values into nodes."""
     kind = type(tree)
     if kind in SCALARS or (kind in (list, tuple) and SCALARS.issuperset(map(type, tree))):
@@ -45,7 +45,7 @@ def pack_sequences(tree: Any, convert: Convert = unchanged, depth: int = 0) -> A
         raise StateError(_TOO_DEEP)
     if kind is deque:
         return {DEQUE: pack_sequences(_to_columns(list(tree)), convert, depth + 1), "maxlen": tree.maxlen}
-    if is_named(tree):
+    if is_named_tuple(tree):
         return {NAMED: [kind.__module__, kind.__name__, *kind._fields], "values": pack_sequences(list(tree), convert, depth + 1)}
     if kind is list and len(tree) > LONG_LIST and (not is_array(tree[0], type(tree[0])) or _is_small(tree[0])):
         tree = _to_columns(tree)
@@ -69,7 +69,7 @@ def _to_columns(entries: list[Any], depth: int = 0) -> Any:
     if type(first) in _NUMBER_TYPES:
         with suppress(OverflowError):
             return {NUMBERS: np.array(entries, _NUMBER_TYPES[type(first)])}
-    if _is_small(first) and is_torch(first):
+    if _is_small(first) and is_torch_tensor(first):
         with sys.modules["torch"].no_grad():
             return {STACKED: sys.modules["torch"].stack(entries)}
     if _is_small(first):
@@ -87,7 +87,7 @@ def _forms_of(entries: list[Any]) -> list[Hashable]:
     kinds: list[Hashable] = list(map(type, entries))
     if len(set(kinds)) > 1:
         return kinds
-    if is_torch(first):
+    if is_torch_tensor(first):
         return list(map(attrgetter("dtype", "shape", "device"), entries))
     if is_array(first, type(first)):
         return list(map(attrgetter("dtype", "shape"), entries))
@@ -108,7 +108,7 @@ def _to_groups(entries: list[Any], forms: list[Hashable], depth: int) -> Any:
 
 def _is_small(value: Any) -> bool:
     """Whether it is a small array that a stack gives back with the same type."""
-    if is_torch(value):
+    if is_torch_tensor(value):
         torch = sys.modules["torch"]
         return type(value) is torch.Tensor and value.layout is torch.strided and 0 < value.nbytes <= SMALL_ARRAY
     if not is_array(value, type(value)):
@@ -116,7 +116,7 @@ def _is_small(value: Any) -> bool:
     return bool(0 < value.nbytes <= SMALL_ARRAY and (value.ndim > 0 or sys.modules["numpy"].isscalar(value)))
 
 
-def unpack_sequences(tree: Any, convert: Convert = unchanged) -> Any:
+def unpack_sequences(tree: Any, convert: NodeConverter = identity) -> Any:
     """Undo ``pack_sequences`` in a tree whose arrays are loaded. ``convert`` gets all other dicts. Raises StateError."""
     _find_named.cache_clear()  # the script may have defined a class since
     try:
@@ -125,14 +125,14 @@ def unpack_sequences(tree: Any, convert: Convert = unchanged) -> Any:
         raise StateError(f"the description of a saved sequence is invalid: {error!r}. Use another checkpoint") from error
 
 
-def _unpack(tree: Any, convert: Convert) -> Any:
+def _unpack(tree: Any, convert: NodeConverter) -> Any:
     if not _is_container(tree) or SCALARS.issuperset(map(type, _values_of(tree))):
         return tree
     tree = _rebuild(tree, [_unpack(item, convert) for item in _values_of(tree)])
     return _unpack_node(tree, convert) if type(tree) is dict else tree
 
 
-def _unpack_node(node: dict[Any, Any], convert: Convert) -> Any:
+def _unpack_node(node: dict[Any, Any], convert: NodeConverter) -> Any:
     if DEQUE in node:
         return deque(_require_list(node[DEQUE]), node["maxlen"])
     if NAMED in node:
@@ -150,7 +150,7 @@ def _unpack_node(node: dict[Any, Any], convert: Convert) -> Any:
         raise ValueError("a column has the wrong type or shape")
     if NUMBERS in node:
         return array.tolist()
-    return [row.clone() if is_torch(row) else row.copy() for row in array]  # a view would keep all rows in memory
+    return [row.clone() if is_torch_tensor(row) else row.copy() for row in array]  # a view would keep all rows in memory
 
 
 def _require_list(value: Any) -> list[Any]:
@@ -177,12 +177,12 @@ def _subclasses(kind: type) -> Iterator[type]:
         yield from _subclasses(subclass)
 
 
-def is_named(value: Any) -> bool:
+def is_named_tuple(value: Any) -> bool:
     return isinstance(value, tuple) and hasattr(value, "_fields")
 
 
 def _is_container(value: Any) -> bool:
-    return type(value) in (list, tuple, *MAPPINGS.values()) or is_named(value)
+    return type(value) in (list, tuple, *MAPPINGS.values()) or is_named_tuple(value)
 
 
 def _values_of(container: Any) -> Any:

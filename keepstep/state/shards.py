@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from keepstep.state.saved_arrays import Holder, LazyList, Reads, SavedArray
+from keepstep.state.saved_arrays import ArraySource, LazyList, ReadBatch, SavedArray
 from keepstep.state.tree import SHARDED as SHARDED
 from keepstep.state.tree import StateError
 
@@ -24,7 +24,7 @@ SUBCLASS = "keepstep:subclass"  # a tensor subclass is ``{SUBCLASS: its class, "
 
 
 @dataclass(frozen=True, slots=True)
-class Box:
+class ShardBox:
     """A part of an array. ``offset`` and ``shape`` are in elements."""
 
     offset: tuple[int, ...]
@@ -36,7 +36,7 @@ class Box:
 
 
 @dataclass(frozen=True, slots=True)
-class Copy:
+class ShardCopy:
     """Copy ``source`` of the piece with index ``piece`` to ``target`` of the wanted array."""
 
     piece: int
@@ -44,24 +44,24 @@ class Copy:
     target: tuple[slice, ...]
 
 
-def whole(shape: Sequence[int]) -> Box:
-    return Box((0,) * len(shape), tuple(shape))
+def whole_box(shape: Sequence[int]) -> ShardBox:
+    return ShardBox((0,) * len(shape), tuple(shape))
 
 
-def plan_copies(wanted: Box, pieces: Sequence[Box]) -> list[Copy]:
+def plan_copies(wanted: ShardBox, pieces: Sequence[ShardBox]) -> list[ShardCopy]:
     """Return the copies that fill ``wanted``, each element once. If pieces overlap, the first is used. Raises StateError for missing
     elements."""
     copies = []
     missing = [wanted] if wanted.size else []
     for number, piece in enumerate(pieces):
-        left: list[Box] = []
+        left: list[ShardBox] = []
         for box in missing:
-            common = overlap(box, piece)
+            common = intersect_boxes(box, piece)
             if common is None:
                 left.append(box)
                 continue
-            copies.append(Copy(number, _within(common, piece), _within(common, wanted)))
-            left += _without(box, common)
+            copies.append(ShardCopy(number, _relative_slices(common, piece), _relative_slices(common, wanted)))
+            left += _subtract_box(box, common)
         if not (missing := left):
             break
     if missing:
@@ -70,15 +70,15 @@ def plan_copies(wanted: Box, pieces: Sequence[Box]) -> list[Copy]:
     return copies
 
 
-def overlap(a: Box, b: Box) -> Box | None:
+def intersect_boxes(a: ShardBox, b: ShardBox) -> ShardBox | None:
     starts = [max(x, y) for x, y in zip(a.offset, b.offset, strict=True)]
     ends = [min(x + n, y + m) for x, n, y, m in zip(a.offset, a.shape, b.offset, b.shape, strict=True)]
     if any(end <= start for start, end in zip(starts, ends, strict=True)):
         return None
-    return Box(tuple(starts), tuple(end - start for start, end in zip(starts, ends, strict=True)))
+    return ShardBox(tuple(starts), tuple(end - start for start, end in zip(starts, ends, strict=True)))
 
 
-def _without(box: Box, hole: Box) -> list[Box]:
+def _subtract_box(box: ShardBox, hole: ShardBox) -> list[ShardBox]:
     """Return ``box`` without ``hole``, which is inside it, as at most two slabs per dimension."""
     slabs = []
     offset, shape = list(box.offset), list(box.shape)
@@ -87,28 +87,28 @@ def _without(box: Box, hole: Box) -> list[Box]:
         after = offset[d] + shape[d] - hole.offset[d] - hole.shape[d]
         for start, length in ((offset[d], before), (hole.offset[d] + hole.shape[d], after)):
             if length:
-                slabs.append(Box((*offset[:d], start, *offset[d + 1 :]), (*shape[:d], length, *shape[d + 1 :])))
+                slabs.append(ShardBox((*offset[:d], start, *offset[d + 1 :]), (*shape[:d], length, *shape[d + 1 :])))
         offset[d], shape[d] = hole.offset[d], hole.shape[d]
     return slabs
 
 
-def _within(part: Box, of: Box) -> tuple[slice, ...]:
+def _relative_slices(part: ShardBox, of: ShardBox) -> tuple[slice, ...]:
     return tuple(slice(p - o, p - o + n) for p, o, n in zip(part.offset, of.offset, part.shape, strict=True))
 
 
-def is_sharded(node: Any) -> bool:
+def is_sharded_node(node: Any) -> bool:
     return isinstance(node, dict) and SHARDED in node
 
 
-def is_flat(node: Any) -> bool:
+def is_flat_node(node: Any) -> bool:
     return isinstance(node, dict) and FLAT in node
 
 
-def is_subclass(node: Any) -> bool:
+def is_subclass_node(node: Any) -> bool:
     return isinstance(node, dict) and SUBCLASS in node
 
 
-def sharded(shape: Sequence[int], placements: Sequence[str], offset: Sequence[int] | None, piece: Any) -> dict[str, Any]:
+def make_sharded_node(shape: Sequence[int], placements: Sequence[str], offset: Sequence[int] | None, piece: Any) -> dict[str, Any]:
     return {SHARDED: list(shape), "placements": list(placements), "pieces": [[None if offset is None else list(offset), piece]]}
 
 
@@ -128,18 +128,18 @@ def join_shards(path: str, nodes: Sequence[dict[str, Any]]) -> dict[str, Any]:
     return {SHARDED: first[SHARDED], "placements": first["placements"], "pieces": pieces}
 
 
-def boxes(node: dict[str, Any]) -> list[Box]:
-    return [Box(tuple(offset), tuple(piece.shape)) for offset, piece in node["pieces"]]
+def list_boxes(node: dict[str, Any]) -> list[ShardBox]:
+    return [ShardBox(tuple(offset), tuple(piece.shape)) for offset, piece in node["pieces"]]
 
 
-class Places:
+class ShardLocations:
     """Where several old ranks have their pieces of an array, as (rank, offset, shape). Arrays that are sharded alike share this object."""
 
     def __init__(self, rows: Sequence[tuple[Any, ...]], near: int) -> None:
         self.rows, self._near = rows, near
-        self._found: dict[Box, list[int]] = {}
+        self._found: dict[ShardBox, list[int]] = {}
 
-    def touching(self, wanted: Box) -> list[int]:
+    def find_overlapping(self, wanted: ShardBox) -> list[int]:
         """Return the indices of the rows that overlap ``wanted``. Of replicas, it takes the rank nearest to ``near``."""
         if wanted not in self._found:
             found = list(range(len(self.rows)))
@@ -150,12 +150,12 @@ class Places:
         return self._found[wanted]
 
 
-class Spread(LazyList):
+class DistributedPieces(LazyList):
     """The pieces of an array after a resize. Each source is a piece, and the places of those that differ from it only in their box.
 
     ``holder`` returns that of an old rank."""
 
-    def __init__(self, sources: Sequence[tuple[SavedArray, Places]], holder: Callable[[int], Holder]) -> None:
+    def __init__(self, sources: Sequence[tuple[SavedArray, ShardLocations]], holder: Callable[[int], ArraySource]) -> None:
         self._sources, self._holder = sources, holder
         self._made: dict[tuple[SavedArray, int], list[Any]] = {}
 
@@ -169,10 +169,10 @@ class Spread(LazyList):
             index -= len(places.rows)
         raise IndexError(index)
 
-    def touching(self, wanted: Box) -> list[list[Any]]:
-        return [self._piece(like, places, index) for like, places in self._sources for index in places.touching(wanted)]
+    def find_overlapping(self, wanted: ShardBox) -> list[list[Any]]:
+        return [self._piece(like, places, index) for like, places in self._sources for index in places.find_overlapping(wanted)]
 
-    def _piece(self, like: SavedArray, places: Places, index: int) -> list[Any]:
+    def _piece(self, like: SavedArray, places: ShardLocations, index: int) -> list[Any]:
         if (like, index) not in self._made:
             rank, offset, shape = places.rows[index]
             spec = replace(like.spec, shape=tuple(shape), size=math.prod(shape) * like.dtype.itemsize)
@@ -180,10 +180,10 @@ class Spread(LazyList):
         return self._made[like, index]
 
 
-def read_box(reads: Reads, node: dict[str, Any], wanted: Box, target: Any) -> Any:
+def read_box(reads: ReadBatch, node: dict[str, Any], wanted: ShardBox, target: Any) -> Any:
     """Let ``reads`` fill ``target`` with a box of the node's array, and return ``target``. Raises StateError for missing elements."""
-    if isinstance(node["pieces"], Spread):
-        node = {"pieces": node["pieces"].touching(wanted)}
-    for copy in plan_copies(wanted, boxes(node)):
+    if isinstance(node["pieces"], DistributedPieces):
+        node = {"pieces": node["pieces"].find_overlapping(wanted)}
+    for copy in plan_copies(wanted, list_boxes(node)):
         reads.add(node["pieces"][copy.piece][1], target[(*copy.target, ...)], copy.source)
     return target

@@ -9,7 +9,7 @@ from hashlib import blake2b
 
 
 @dataclass(frozen=True)
-class Hyperparameters:
+class HyperparameterHashes:
     """``hashes`` has "name:hash" for each group of values, separated by spaces.
 
     ``is_automatic``: neither the script nor the job has asked for snapshots."""
@@ -21,7 +21,7 @@ class Hyperparameters:
         """Return whether a state with other values is refused. Several ranks only warn, because a value may differ on just one."""
         return self.is_automatic and world_size == 1
 
-    def add(self, **readers: Callable[[], object]) -> Hyperparameters:
+    def add(self, **readers: Callable[[], object]) -> HyperparameterHashes:
         """Return a copy with further groups. One that is empty or cannot be read is left out."""
         groups = self.hashes.split()
         for name, read in readers.items():

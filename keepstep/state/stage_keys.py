@@ -34,7 +34,7 @@ class StageKey:
     program: str = ""  # the command up to its first option or number
     shell: str = ""  # the job's command, if that has started this process
     sources: str = ""  # "file:content" for each file on the way to the place, separated by spaces
-    hyperparameters: str = ""  # see ``Hyperparameters.hashes``
+    hyperparameters: str = ""  # see ``HyperparameterHashes.hashes``
 
 
 def stable_words(words: Sequence[str]) -> list[str]:

@@ -1,8 +1,8 @@
 """Converts training state to a JSON skeleton and a flat list of arrays, and back, exactly.
 
 State is a tree of dict, OrderedDict, Counter (with str or int keys, in order), list, tuple, None, bool, int, float, str, bytes, NumPy
-scalars, NumPy arrays and dense torch tensors. ``unflatten(*flatten(x))`` equals ``x`` in every bit and type, except that tensors come back
-detached, contiguous and on the CPU. Nothing is pickled. Equal trees give equal paths in the same order on all ranks.
+scalars, NumPy arrays and dense torch tensors. ``unflatten_tree(*flatten(x))`` equals ``x`` in every bit and type, except that tensors come
+back detached, contiguous and on the CPU. Nothing is pickled. Equal trees give equal paths in the same order on all ranks.
 """
 
 from __future__ import annotations
@@ -27,10 +27,23 @@ _NO_FLATTEN = "Convert it to a plain dense tensor first, or give its class __ten
 
 # Element types of the safetensors format. Other types are stored as bytes (U8), with their name in our own table.
 SAFETENSORS_TYPES = {
-    "float64": "F64", "float32": "F32", "float16": "F16", "bfloat16": "BF16", "int64": "I64", "int32": "I32", "int16": "I16", "int8": "I8",
-    "uint64": "U64", "uint32": "U32", "uint16": "U16", "uint8": "U8", "bool": "BOOL", "complex64": "C64",
-    "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2",
-}  # fmt: skip
+    "float64": "F64",
+    "float32": "F32",
+    "float16": "F16",
+    "bfloat16": "BF16",
+    "int64": "I64",
+    "int32": "I32",
+    "int16": "I16",
+    "int8": "I8",
+    "uint64": "U64",
+    "uint32": "U32",
+    "uint16": "U16",
+    "uint8": "U8",
+    "bool": "BOOL",
+    "complex64": "C64",
+    "float8_e4m3fn": "F8_E4M3",
+    "float8_e5m2": "F8_E5M2",
+}
 # The element types that a checkpoint may name. NumPy's own names end with their bytes, the others have their bits.
 _NUMPY_TYPE = re.compile(r"[<>|](?:b1|[iu][1248]|f(?:2|4|8|16)|c(?:8|16|32))")
 _NAMED_TYPE = re.compile(r"bool|(?:u?int|b?float|b?complex|bits)([1-8]|16|32|64|128)(?:x[248]|_e[0-9]m[a-z0-9_]+)?")
@@ -60,21 +73,22 @@ class LeafSpec:
 
 
 @dataclass(frozen=True, slots=True)
-class Packed:
+class PackedArrays:
     """Stands for a dict of arrays that is slow to build, and that ``unpack`` returns. Dicts of equal ``form`` differ only in their arrays.
 
-    ``arrays`` are in the order of ``flatten``. ``form`` is kept, so it must not hold one."""
+    ``arrays`` are in the order of ``flatten_tree``. ``form`` is kept, so it must not hold one."""
 
     arrays: list[Any]
     form: Any
     unpack: Callable[[], dict[Any, Any]]
 
 
-def flatten(tree: Any, root: str = "", scalars: list[Any] | None = None) -> tuple[Any, list[tuple[str, Any]]]:
+def flatten_tree(tree: Any, root: str = "", scalars: list[Any] | None = None) -> tuple[Any, list[tuple[str, Any]]]:
     """Return (skeleton of JSON values, arrays with their paths).
 
-    If a list ``scalars`` is given, scalars and lists of scalars are appended to it, and the skeleton has only the structure; ``fill`` puts
-    them back. Raises StateError naming the path and type of a value that cannot be saved."""
+    If a list ``scalars`` is given, scalars and lists of scalars are appended to it, and the skeleton has only the structure;
+    ``fill_skeleton`` puts them back. Raises StateError naming the path and type of a value that cannot be saved.
+    """
     leaves: list[tuple[str, Any]] = []
     return _encode(tree, root, leaves, 0, scalars), leaves
 
@@ -93,7 +107,7 @@ def bytes_node(value: bytes) -> dict[str, str]:
 _FINITE = json.JSONEncoder(allow_nan=False, default=bytes_node)
 
 
-def scalars_json(scalars: Sequence[Any]) -> str:
+def encode_scalars(scalars: Sequence[Any]) -> str:
     try:
         return _FINITE.encode(scalars)
     except ValueError:
@@ -103,10 +117,10 @@ def scalars_json(scalars: Sequence[Any]) -> str:
             raise StateError(f"state: a number cannot be saved: {error}. Store very large numbers as strings") from error
 
 
-def fill(skeleton: Any, scalars: Sequence[Any]) -> Any:
-    """Put ``scalars``, as parsed from ``scalars_json``, back into the skeleton."""
+def fill_skeleton(skeleton: Any, scalars: Sequence[Any]) -> Any:
+    """Put ``scalars``, as parsed from ``encode_scalars``, back into the skeleton."""
     if isinstance(skeleton, list):
-        return [fill(node, scalars) for node in skeleton]
+        return [fill_skeleton(node, scalars) for node in skeleton]
     if not isinstance(skeleton, dict):
         return skeleton
     ((tag, body),) = skeleton.items()
@@ -114,20 +128,20 @@ def fill(skeleton: Any, scalars: Sequence[Any]) -> Any:
         return scalars[body]
     if tag in ("a", "b", "f"):
         return skeleton
-    return {tag: fill(body, scalars) if tag == "t" else [[key, fill(node, scalars)] for key, node in body]}
+    return {tag: fill_skeleton(body, scalars) if tag == "t" else [[key, fill_skeleton(node, scalars)] for key, node in body]}
 
 
-def unflatten(skeleton: Any, leaves: Sequence[Any]) -> Any:
-    """Rebuild the tree from ``leaves`` in the order of ``flatten``. Raises StateError if the skeleton is invalid."""
+def unflatten_tree(skeleton: Any, leaves: Sequence[Any]) -> Any:
+    """Rebuild the tree from ``leaves`` in the order of ``flatten_tree``. Raises StateError if the skeleton is invalid."""
     try:
         return _decode(skeleton, dict(enumerate(leaves)))
     except (KeyError, IndexError, TypeError, ValueError, OverflowError, RecursionError) as error:
         raise StateError(f"the description of the saved state is invalid: {type(error).__name__}: {error}") from error
 
 
-def spec_of(path: str, leaf: Any) -> LeafSpec:
+def describe_leaf(path: str, leaf: Any) -> LeafSpec:
     """Describe an array. Raises StateError if its element type or layout cannot be saved."""
-    if is_torch(leaf):
+    if is_torch_tensor(leaf):
         _check_torch(path, leaf)
         return LeafSpec(path, "torch", str(leaf.dtype)[6:], tuple(leaf.shape), leaf.numel() * leaf.element_size())
     kind = "numpy" if hasattr(leaf, "__setitem__") else "scalar"
@@ -135,7 +149,7 @@ def spec_of(path: str, leaf: Any) -> LeafSpec:
 
 
 def check_spec(spec: LeafSpec) -> None:
-    """Raise ValueError or TypeError unless ``spec_of`` can have returned it. Its shape and type decide what a restore allocates."""
+    """Raise ValueError or TypeError unless ``describe_leaf`` can have returned it. Its shape and type decide what a restore allocates."""
     if type(spec.path) is not str or spec.kind not in ("numpy", "scalar", "torch"):
         raise ValueError("an array has no path or no kind")
     if len(spec.shape) > MAX_DEPTH or not all(type(number) is int and 0 <= number < 1 << 63 for number in (spec.size, *spec.shape)):
@@ -154,7 +168,7 @@ def _element_bytes(spec: LeafSpec) -> int:
     return math.ceil(int(named[1] or 8) / 8)
 
 
-def materialize(spec: LeafSpec, data: memoryview) -> Any:
+def materialize_array(spec: LeafSpec, data: memoryview) -> Any:
     """Return a new array with the bytes of ``data``."""
     import numpy as np
 
@@ -170,7 +184,7 @@ def materialize(spec: LeafSpec, data: memoryview) -> Any:
     return array[()] if spec.kind == "scalar" else array
 
 
-def is_torch(value: Any) -> bool:
+def is_torch_tensor(value: Any) -> bool:
     torch = sys.modules.get("torch")
     return torch is not None and isinstance(value, torch.Tensor)
 
@@ -197,7 +211,7 @@ def _encode(value: Any, path: str, leaves: list[tuple[str, Any]], depth: int, sc
         return {"a": len(leaves) - 1}
     if depth > MAX_DEPTH:
         raise StateError(f"state at {path[:80]}...: nested deeper than {MAX_DEPTH} levels, or contains itself. Save a flatter structure")
-    if kind is Packed:
+    if kind is PackedArrays:
         return _encode(value.unpack(), path, leaves, depth, scalars)
     if kind in _TAGS:
         scalars = None if SHARDED in value else scalars  # where a shard lies is structure
@@ -249,7 +263,7 @@ def is_array(value: Any, kind: type) -> bool:
     if kind in _array_types:
         return True
     np = sys.modules.get("numpy")
-    if is_torch(value) or (np is not None and (kind is np.ndarray or isinstance(value, np.generic))):
+    if is_torch_tensor(value) or (np is not None and (kind is np.ndarray or isinstance(value, np.generic))):
         _array_types.add(kind)
         return True
     return False

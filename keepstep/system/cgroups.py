@@ -9,11 +9,11 @@ from pathlib import Path
 ROOT = Path("/sys/fs/cgroup")
 
 
-def memory_groups(pid: int) -> list[Path]:
-    return groups(pid, "memory")
+def find_memory_cgroups(pid: int) -> list[Path]:
+    return find_cgroups(pid, "memory")
 
 
-def groups(pid: int, controller: str) -> list[Path]:
+def find_cgroups(pid: int, controller: str) -> list[Path]:
     """Return the cgroup folders of a process, innermost first. Inside a container, host paths are hidden and its own group is the root."""
     found: list[Path] = []
     with contextlib.suppress(OSError):
@@ -32,7 +32,7 @@ def memory_limits(folders: Iterable[Path]) -> Iterator[int]:
         for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
             with contextlib.suppress(OSError, ValueError):  # "max" means no limit
                 yield int((folder / name).read_text())
-        if inherited := counter(folder / "memory.stat", "hierarchical_memory_limit"):  # in v1, also of hidden ancestors
+        if inherited := read_counter(folder / "memory.stat", "hierarchical_memory_limit"):  # in v1, also of hidden ancestors
             yield inherited
 
 
@@ -48,11 +48,11 @@ def cpu_limits(folders: Iterable[Path]) -> Iterator[float]:
 
 def memory_folder(pid: int) -> Path | None:
     """Return the closest cgroup of a process that counts out-of-memory kills."""
-    counted = (f for f in memory_groups(pid) if (f / "memory.oom_control").exists() or (f / "memory.events").exists())
+    counted = (f for f in find_memory_cgroups(pid) if (f / "memory.oom_control").exists() or (f / "memory.events").exists())
     return next(counted, None)
 
 
-def counter(file: Path, name: str) -> int:
+def read_counter(file: Path, name: str) -> int:
     """Return the number after ``name`` in a file of names and numbers, or 0."""
     with contextlib.suppress(OSError, ValueError):
         for line in file.read_text().splitlines():

@@ -11,7 +11,7 @@ import os
 import shutil
 from pathlib import Path
 
-from keepstep.system.cgroups import counter, memory_groups
+from keepstep.system.cgroups import find_memory_cgroups, read_counter
 
 MEMINFO = Path("/proc/meminfo")
 MARGIN = 1.1  # keep a tenth free on top, so that a node or container does not hit its limit
@@ -27,19 +27,19 @@ def free_bytes(shm: Path, evict: bool = False, *, skip_own_cgroup: bool = False)
 
     ``evict``: also count the cached files that a cgroup still uses, which it would then have to read again.
     ``skip_own_cgroup``: ignore the limit of this process's innermost cgroup."""
-    return min([shutil.disk_usage(shm).free, *_of_machine(), *_of_groups(evict, skip_own_cgroup)])
+    return min([shutil.disk_usage(shm).free, *_read_meminfo(), *_free_in_cgroups(evict, skip_own_cgroup)])
 
 
 def free_memory() -> int:
     """Return how many bytes of private memory this process can add now; 0 if that is unknown."""
-    return min([*_of_machine(), *_of_groups(evict=False)], default=0)
+    return min([*_read_meminfo(), *_free_in_cgroups(evict=False)], default=0)
 
 
 def cgroup_percent() -> float:
     """Return how much of its limit the fullest cgroup of this process uses, without cached files; 0 if there is no limit."""
     shares = [0.0]
-    for folder, (limit, used, cached) in itertools.product(memory_groups(os.getpid()), _NAMES):
-        files = sum(counter(folder / "memory.stat", name) for name in (cached, cached.replace("inactive", "active")))
+    for folder, (limit, used, cached) in itertools.product(find_memory_cgroups(os.getpid()), _NAMES):
+        files = sum(read_counter(folder / "memory.stat", name) for name in (cached, cached.replace("inactive", "active")))
         with contextlib.suppress(OSError, ValueError, ZeroDivisionError):
             shares.append((int((folder / used).read_text()) - files) / int((folder / limit).read_text()))
     return 100 * max(shares)
@@ -51,28 +51,28 @@ def fullest_percent(shm: Path) -> float:
     with contextlib.suppress(OSError, ZeroDivisionError):
         usage = shutil.disk_usage(shm)
         shares.append(usage.used / usage.total)
-    shares += [1 - available / total for available in _of_machine() for total in _of_machine("MemTotal")]
+    shares += [1 - available / total for available in _read_meminfo() for total in _read_meminfo("MemTotal")]
     return max(100 * max(shares), cgroup_percent())
 
 
-def _of_machine(field: str = "MemAvailable") -> list[int]:
+def _read_meminfo(field: str = "MemAvailable") -> list[int]:
     with contextlib.suppress(OSError, ValueError):
         lines = dict(line.split(":", 1) for line in MEMINFO.read_text().splitlines())
         return [int(lines[field].split()[0]) * 1024] if field in lines else []
     return []
 
 
-def _of_groups(evict: bool, skip_own_cgroup: bool = False) -> list[int]:
-    folders = memory_groups(os.getpid())
+def _free_in_cgroups(evict: bool, skip_own_cgroup: bool = False) -> list[int]:
+    folders = find_memory_cgroups(os.getpid())
     if skip_own_cgroup:
         folders = folders[1:]
-    return [left for folder in folders for left in _left(folder, evict)]
+    return [left for folder in folders for left in _free_in_cgroup(folder, evict)]
 
 
-def _left(folder: Path, evict: bool) -> list[int]:
+def _free_in_cgroup(folder: Path, evict: bool) -> list[int]:
     for limit, used, cached in _NAMES:
         with contextlib.suppress(OSError, ValueError):  # "max" means no limit
             left = int((folder / limit).read_text()) - int((folder / used).read_text())
-            active = counter(folder / "memory.stat", cached.replace("inactive", "active")) if evict else 0
-            return [max(0, left + active + counter(folder / "memory.stat", cached))]
+            active = read_counter(folder / "memory.stat", cached.replace("inactive", "active")) if evict else 0
+            return [max(0, left + active + read_counter(folder / "memory.stat", cached))]
     return []

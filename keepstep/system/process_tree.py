@@ -17,11 +17,11 @@ _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 def adopt_orphans() -> frozenset[int]:
     """Make this process the parent of every orphan below it. Returns the children that it already has."""
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    return frozenset(children())
+    return frozenset(list_children())
 
 
 @contextlib.contextmanager
-def not_adopting() -> Iterator[None]:
+def suspend_adoption() -> Iterator[None]:
     """Suspend ``adopt_orphans``, to start a daemon that outlives this process."""
     prctl, before = ctypes.CDLL(None).prctl, ctypes.c_int()
     prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(before), 0, 0, 0)
@@ -37,8 +37,8 @@ def end_orphans(own: Collection[int], wait_s: float = 5.0) -> None:
 
     Unlike a search for a job's mark, this finds processes that cleared their environment."""
     deadline = time.monotonic() + wait_s
-    while (orphans := set(children()) - set(own)) and time.monotonic() < deadline:
-        for pid in [*orphans, *(p for orphan in orphans for p in descendants(orphan))]:
+    while (orphans := set(list_children()) - set(own)) and time.monotonic() < deadline:
+        for pid in [*orphans, *(p for orphan in orphans for p in list_descendants(orphan))]:
             send_signal(pid, signal.SIGKILL)
         for pid in orphans:
             with contextlib.suppress(ChildProcessError):
@@ -52,7 +52,7 @@ def send_signal(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
-def children(pid: int | str = "self") -> list[int]:
+def list_children(pid: int | str = "self") -> list[int]:
     """Return the pids of a process's children, from all of its threads. Raises OSError if it is gone."""
     found: list[int] = []
     for task in os.listdir(f"/proc/{pid}/task"):
@@ -61,16 +61,16 @@ def children(pid: int | str = "self") -> list[int]:
     return found
 
 
-def descendants(pid: int) -> list[int]:
+def list_descendants(pid: int) -> list[int]:
     """Return the pids of all descendants of a process, parents before their children."""
     found = [pid]
     for one in found:  # the list grows while we walk it
         with contextlib.suppress(OSError):
-            found += children(one)
+            found += list_children(one)
     return found[1:]
 
 
-def os_state(pid: int) -> str | None:
+def read_process_state(pid: int) -> str | None:
     """Return the state in /proc (R, S, D, T or Z); None if the process is gone."""
     try:
         return read_process_stat(pid).state

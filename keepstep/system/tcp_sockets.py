@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any
 
-Address = IPv4Address | IPv6Address
-End = tuple[Address, int]
+IpAddress = IPv4Address | IPv6Address
+TcpEndpoint = tuple[IpAddress, int]
 ESTABLISHED, CLOSE_WAIT, LISTEN = 1, 8, 10  # the kernel's numbers for these TCP states
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _NLMSG_ERROR = 4, 20, 1, 2
 _HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence number, port id
@@ -29,22 +29,22 @@ _ANSWER = struct.Struct("=xB62xII")  # state, user id, inode
 class TcpSocket:
     """``user``: None if no process has it open, because it is closed or not accepted yet."""
 
-    local: End
-    remote: End
+    local: TcpEndpoint
+    remote: TcpEndpoint
     state: int
     user: int | None
 
 
-def end_of(name: Any) -> End:
+def to_endpoint(name: Any) -> TcpEndpoint:
     """Convert the result of ``getsockname`` or ``getpeername``. An IPv4 address on an IPv6 socket becomes a plain one."""
     address = ip_address(name[0].partition("%")[0] if isinstance(name[0], str) else name[0])
     return getattr(address, "ipv4_mapped", None) or address, name[1]
 
 
-def find_socket(local: End, remote: End) -> TcpSocket | None:
+def find_socket(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
     """Return the connected socket with these ends; None if it is not on this machine."""
     if not _has_sock_diag():
-        return next((one for one in tcp_sockets() if (one.local, one.remote) == (local, remote)), None)
+        return next((one for one in iter_tcp_sockets() if (one.local, one.remote) == (local, remote)), None)
     found = _ask_kernel(local, remote)
     return None if found is None or found.state == LISTEN else found  # without a match, the kernel answers with a listener at that port
 
@@ -53,11 +53,11 @@ def find_socket(local: End, remote: End) -> TcpSocket | None:
 def _has_sock_diag() -> bool:
     """A kernel without the module answers as if the socket did not exist, so ask for one that does."""
     with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", 0)) as known:
-        return _ask_kernel(end_of(known.getsockname()), (IPv4Address(0), 0)) is not None
+        return _ask_kernel(to_endpoint(known.getsockname()), (IPv4Address(0), 0)) is not None
     return False
 
 
-def _ask_kernel(local: End, remote: End) -> TcpSocket | None:
+def _ask_kernel(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
     """Look up one socket. The tables would take milliseconds on a large machine. Raises OSError if the kernel has no sock_diag."""
     family = socket.AF_INET if local[0].version == 4 else socket.AF_INET6
     request = struct.pack("=BBxxI", family, socket.IPPROTO_TCP, 0xFFFFFFFF)  # in any state
@@ -74,21 +74,21 @@ def _ask_kernel(local: End, remote: End) -> TcpSocket | None:
     return TcpSocket(local, remote, state, user if inode else None)
 
 
-def tcp_sockets() -> Iterator[TcpSocket]:
+def iter_tcp_sockets() -> Iterator[TcpSocket]:
     """Yield all TCP sockets of this machine."""
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with contextlib.suppress(FileNotFoundError), open(table) as rows:
             for _, local, remote, state, _, _, _, user, _, inode, *_ in map(str.split, list(rows)[1:]):
-                yield TcpSocket(_parse_end(local), _parse_end(remote), int(state, 16), int(user) if inode != "0" else None)
+                yield TcpSocket(_parse_endpoint(local), _parse_endpoint(remote), int(state, 16), int(user) if inode != "0" else None)
 
 
-def _parse_end(text: str) -> End:
+def _parse_endpoint(text: str) -> TcpEndpoint:
     """The tables show an address as 32-bit words in the machine's byte order."""
     words, _, port = text.partition(":")
-    return end_of((b"".join(struct.pack("=I", int(words[at : at + 8], 16)) for at in range(0, len(words), 8)), int(port, 16)))
+    return to_endpoint((b"".join(struct.pack("=I", int(words[at : at + 8], 16)) for at in range(0, len(words), 8)), int(port, 16)))
 
 
-def own_sockets() -> Iterator[socket.socket]:
+def iter_own_sockets() -> Iterator[socket.socket]:
     """Yield a copy of each TCP socket of this process, including those of native libraries. It is closed when the next one is due."""
     for name in os.listdir("/proc/self/fd"):
         try:
@@ -107,7 +107,7 @@ def own_sockets() -> Iterator[socket.socket]:
                 yield copy
 
 
-def is_own_address(address: Address) -> bool:
+def is_own_address(address: IpAddress) -> bool:
     """Whether the address belongs to this machine."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as one:
         one.bind((str(address), 0))  # fails for other machines, unless the operator has set ip_nonlocal_bind

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from keepstep.protocol.verification import Verification
-from keepstep.verification.sketch import Kind, Reading, Sample, are_equal, has_trained
+from keepstep.verification.sketch import ReadingKind, SampleReading, StateSample, has_trained, readings_equal
 
 CLOSE = 0.01  # the largest distance that counts as rounding
 DIFFERS = 0.03  # the smallest that counts as a fault, if it is typical of the arrays
@@ -24,11 +24,11 @@ MOST_UPDATES = 16  # in one step; more may amplify rounding to any distance
 MAX_NAMED = 4
 
 
-class Distance(NamedTuple):
+class ValueDistance(NamedTuple):
     """How far apart two runs of a step have left one value. All figures are shares of its change in the first run."""
 
     path: str
-    kind: Kind
+    kind: ReadingKind
     is_equal: bool
     raw: float
     total: float  # beyond ``resolution``
@@ -36,7 +36,7 @@ class Distance(NamedTuple):
     trimmed: float | None  # without the eighth of the elements that differ most. None if rounding could dominate it
 
 
-class Comparison(NamedTuple):
+class StepComparison(NamedTuple):
     """``detail`` continues a sentence that begins with the step. ``path``: of the value that has decided, unless all are equal."""
 
     verification: Verification
@@ -44,65 +44,69 @@ class Comparison(NamedTuple):
     path: str | None = None
 
 
-def compare_step(before: Sample, first: Sample, repeated: Sample, device_updates: int = 1) -> Comparison:
+def compare_step(before: StateSample, first: StateSample, repeated: StateSample, device_updates: int = 1) -> StepComparison:
     """Compare two results of the step that began with ``before``. Only paths that both have count.
 
     ``device_updates``: how many updates the step has made on an accelerator."""
     first = {path: reading for path, reading in first.items() if path in repeated}
     if not has_trained(before, first):
-        return Comparison(Verification.UNVERIFIED, "changed nothing that was sampled both times")
+        return StepComparison(Verification.UNVERIFIED, "changed nothing that was sampled both times")
     with np.errstate(all="ignore"):  # the script may have turned warnings into errors
         distances = [measure_distance(path, before.get(path), reading, repeated[path]) for path, reading in first.items()]
-    deciding = [each for each in distances if each.kind not in (Kind.NUMBER, Kind.HINT)]
-    has_arrays = any(each.kind is not Kind.RATE for each in deciding)
+    deciding = [each for each in distances if each.kind not in (ReadingKind.NUMBER, ReadingKind.HINT)]
+    has_arrays = any(each.kind is not ReadingKind.RATE for each in deciding)
     if not has_arrays:
-        deciding = [each for each in distances if each.kind is not Kind.HINT]
+        deciding = [each for each in distances if each.kind is not ReadingKind.HINT]
     verification, decisive = judge_distances(deciding)
     tolerance = CLOSE if verification.has_passed else 0.0
-    hints = [each.path for each in distances if each.kind in (Kind.NUMBER, Kind.HINT) and each.total > tolerance and each is not decisive]
+    hints = [
+        each.path
+        for each in distances
+        if each.kind in (ReadingKind.NUMBER, ReadingKind.HINT) and each.total > tolerance and each is not decisive
+    ]
     others = ", ".join(_describe_values(path, first, repeated) for path in hints[:MAX_NAMED])
     if verification.has_passed and others and not has_arrays:
-        return Comparison(Verification.UNVERIFIED, f"changed no array of a part, and these values differ: {others}")
-    if verification is Verification.DIFFERS and device_updates > MOST_UPDATES and decisive and decisive.kind is not Kind.RATE:
-        return Comparison(Verification.UNVERIFIED, f"differs in {decisive.path}, but its {device_updates} updates may amplify rounding")
+        return StepComparison(Verification.UNVERIFIED, f"changed no array of a part, and these values differ: {others}")
+    if verification is Verification.DIFFERS and device_updates > MOST_UPDATES and decisive and decisive.kind is not ReadingKind.RATE:
+        return StepComparison(Verification.UNVERIFIED, f"differs in {decisive.path}, but its {device_updates} updates may amplify rounding")
     detail = _describe_result(verification, decisive, first, repeated)
     if verification.has_passed:
         detail += _describe_scope([each.path for each in deciding], before, first)
     if others:
         detail += f". These values differ, as times would: {others}" if verification.has_passed else f". Also different: {others}"
-    return Comparison(verification, detail, decisive.path if decisive else None)
+    return StepComparison(verification, detail, decisive.path if decisive else None)
 
 
-def measure_distance(path: str, before: Reading | None, first: Reading, repeated: Reading) -> Distance:
+def measure_distance(path: str, before: SampleReading | None, first: SampleReading, repeated: SampleReading) -> ValueDistance:
     """A value that is new in this step, or has another size than before, counts as changed from zero."""
     old, new = _to_floats(first), _to_floats(repeated)
     if len(old) != len(new):
-        return Distance(path, first.kind, False, math.inf, math.inf, 0.0, None)
+        return ValueDistance(path, first.kind, False, math.inf, math.inf, 0.0, None)
     base = _to_floats(before) if before is not None and np.size(before.values) == len(old) else np.zeros(len(old))
     changed = (old != base) | (new != base)
     change, error = abs(old - base)[changed], abs(new - old)[changed]
     spacing = first.epsilon * np.maximum(abs(old), abs(new))[changed]
     trimmed = None
-    if first.kind in (Kind.WEIGHT, Kind.ARRAY) and len(error) >= FEWEST_CHANGED:
+    if first.kind in (ReadingKind.WEIGHT, ReadingKind.ARRAY) and len(error) >= FEWEST_CHANGED:
         kept = np.argsort(error)[: -(len(error) // 8 + 2)]
         trimmed = _divide_sums(error[kept], change[kept])
     total = _divide_sums((error - spacing).clip(0), change)
-    return Distance(
-        path, first.kind, are_equal(first, repeated), _divide_sums(error, change), total, _divide_sums(spacing, change), trimmed
+    return ValueDistance(
+        path, first.kind, readings_equal(first, repeated), _divide_sums(error, change), total, _divide_sums(spacing, change), trimmed
     )
 
 
-def judge_distances(distances: list[Distance]) -> tuple[Verification, Distance | None]:
+def judge_distances(distances: list[ValueDistance]) -> tuple[Verification, ValueDistance | None]:
     """Return the verdict, and the value that has decided it."""
     unequal = [each for each in distances if not each.is_equal]
     if not unequal:
         return Verification.EXACT, None
     for each in unequal:
-        if each.kind is Kind.RATE and each.total >= DIFFERS:
+        if each.kind is ReadingKind.RATE and each.total >= DIFFERS:
             return Verification.DIFFERS, each
     if large := [each for each in unequal if each.trimmed is not None]:  # kernels may round in other ways; then small ones prove nothing
         verification, decisive = _judge_large_arrays(large)
-        doubtful = [each for each in unequal if each.kind is not Kind.MINOR and each.total >= DIFFERS_ALONE]
+        doubtful = [each for each in unequal if each.kind is not ReadingKind.MINOR and each.total >= DIFFERS_ALONE]
         return (Verification.UNVERIFIED, doubtful[0]) if verification.has_passed and doubtful else (verification, decisive)
     for each in unequal:
         if each.total >= DIFFERS:
@@ -111,7 +115,7 @@ def judge_distances(distances: list[Distance]) -> tuple[Verification, Distance |
     return Verification.CLOSE if worst.total + worst.resolution <= CLOSE else Verification.UNVERIFIED, worst
 
 
-def _judge_large_arrays(unequal: list[Distance]) -> tuple[Verification, Distance]:
+def _judge_large_arrays(unequal: list[ValueDistance]) -> tuple[Verification, ValueDistance]:
     trimmed = {each: each.trimmed for each in unequal if each.trimmed}  # a coarse type leaves most elements equal
     if trimmed and (median(trimmed.values()) >= DIFFERS or max(trimmed.values()) >= DIFFERS_ALONE):
         return Verification.DIFFERS, next(each for each in trimmed if trimmed[each] >= DIFFERS)
@@ -122,7 +126,7 @@ def _judge_large_arrays(unequal: list[Distance]) -> tuple[Verification, Distance
     return Verification.UNVERIFIED, ordered[-1]
 
 
-def _to_floats(reading: Reading) -> Any:
+def _to_floats(reading: SampleReading) -> Any:
     values = np.atleast_1d(np.asarray(reading.values, np.float64))
     return np.nan_to_num(values, nan=LARGEST).clip(-LARGEST, LARGEST)
 
@@ -133,7 +137,7 @@ def _divide_sums(parts: Any, whole: Any) -> float:
     return float(parts.sum()) / float(whole.sum()) if whole.any() else math.inf
 
 
-def _describe_result(result: Verification, decisive: Distance | None, first: Sample, repeated: Sample) -> str:
+def _describe_result(result: Verification, decisive: ValueDistance | None, first: StateSample, repeated: StateSample) -> str:
     if decisive is None:
         return "had the same result as before the restart, bit for bit"
     figure = decisive.raw
@@ -147,14 +151,14 @@ def _describe_result(result: Verification, decisive: Distance | None, first: Sam
     return f"had another result than before the restart. The first part that differs is {value}"
 
 
-def _describe_scope(paths: list[str], before: Sample, first: Sample) -> str:
+def _describe_scope(paths: list[str], before: StateSample, first: StateSample) -> str:
     """Name the parts that the step has changed, and the weights about whose updates it says nothing."""
-    changed = [path for path in paths if path not in before or not are_equal(before[path], first[path])]
-    idle = [path for path in paths if path not in changed and first[path].kind is Kind.WEIGHT]
+    changed = [path for path in paths if path not in before or not readings_equal(before[path], first[path])]
+    idle = [path for path in paths if path not in changed and first[path].kind is ReadingKind.WEIGHT]
     text = ", in samples of " + ", ".join(dict.fromkeys(path.partition("/")[0] for path in changed))
     return f"{text}. It did not change the samples of {', '.join(idle[:MAX_NAMED])}" if idle else text
 
 
-def _describe_values(path: str, first: Sample, repeated: Sample) -> str:
+def _describe_values(path: str, first: StateSample, repeated: StateSample) -> str:
     old, new = np.ravel(first[path].values), np.ravel(repeated[path].values)
     return f"{path} ({old[0]:.6g}, now {new[0]:.6g})" if len(old) == len(new) == 1 else path

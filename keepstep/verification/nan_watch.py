@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from keepstep.verification.sketch import Kind, Sample, are_equal
+from keepstep.verification.sketch import ReadingKind, StateSample, readings_equal
 
 
 class NanWatch:
@@ -13,15 +13,15 @@ class NanWatch:
     def __init__(self, follows_nan: bool = False) -> None:
         self._follows_nan = follows_nan
         self._ruined: set[str] = set()  # paths with NaN, while the weights count as ruined
-        self._first: Sample = {}
+        self._first: StateSample = {}
         self._clean: set[str] = set()  # paths without NaN in their first sample
         self._trained: set[str] = set()  # of these, the ones that have changed without getting NaN
 
-    def is_ruined(self, sample: Sample) -> bool | None:
+    def is_ruined(self, sample: StateSample) -> bool | None:
         """Return None if the sample proves nothing."""
         floats = {path: reading for path, reading in sample.items() if reading.epsilon}
-        weights = {path: reading for path, reading in floats.items() if reading.kind is Kind.WEIGHT}
-        counts = self._count_nan(weights or {path: reading for path, reading in floats.items() if reading.kind is Kind.ARRAY})
+        weights = {path: reading for path, reading in floats.items() if reading.kind is ReadingKind.WEIGHT}
+        counts = self._count_nan(weights or {path: reading for path, reading in floats.items() if reading.kind is ReadingKind.ARRAY})
         if self._follows_nan and counts:
             self._follows_nan, self._ruined = False, {path for path in counts if counts[path]}
         restored = {path for path in self._ruined if counts.get(path) == 0}
@@ -39,7 +39,7 @@ class NanWatch:
         paths = self._trained or self._clean
         return None if paths.isdisjoint(counts) else self._is_mostly_nan(counts, paths)
 
-    def _count_nan(self, sample: Sample) -> dict[str, int]:
+    def _count_nan(self, sample: StateSample) -> dict[str, int]:
         counts = {}
         for path, reading in sample.items():
             counts[path] = (reading.values != reading.values).tobytes().count(1)  # three times as fast as NumPy's sum
@@ -48,7 +48,7 @@ class NanWatch:
                 continue
             if first is reading:
                 self._clean.add(path)
-            elif path in self._clean and not are_equal(first, reading):
+            elif path in self._clean and not readings_equal(first, reading):
                 self._trained.add(path)
         return counts
 

@@ -7,8 +7,8 @@ from functools import cache, cached_property, lru_cache
 from typing import Any
 
 from keepstep.snapshot.transfer.host_copy import host_bytes
-from keepstep.state.arrays import is_a, is_jax, is_number, local
-from keepstep.verification.sketch import Leaves, Reading, Sample, pack_sample
+from keepstep.state.arrays import is_jax_array, is_number, isinstance_by_name, local_shard
+from keepstep.verification.sketch import SampleReading, SelectedLeaves, StateSample, pack_sample
 
 RUNS, RUN_LENGTH = 32, 8  # neighbors share a cache line
 ELEMENTS = RUNS * RUN_LENGTH  # of an array
@@ -17,22 +17,22 @@ ELEMENTS = RUNS * RUN_LENGTH  # of an array
 class LateSample:
     """A sample whose values may still be on their way from a device. Raises what the frameworks raise."""
 
-    def __init__(self, leaves: Leaves) -> None:
-        self._sample: Sample = {}
+    def __init__(self, leaves: SelectedLeaves) -> None:
+        self._sample: StateSample = {}
         self._events: list[Any] = []
         tensors: dict[Any, dict[str, Any]] = {}  # by device and type
         for path, kind, leaf in leaves:
             if is_number(leaf):
-                self._sample[path] = Reading(kind, float(leaf))
-            elif is_a(leaf, "torch.Tensor"):
+                self._sample[path] = SampleReading(kind, float(leaf))
+            elif isinstance_by_name(leaf, "torch.Tensor"):
                 taken = _take_torch(leaf)
-                if is_a(taken, "numpy.ndarray"):
-                    self._sample[path] = Reading(kind, taken, _find_epsilon(taken.dtype))
+                if isinstance_by_name(taken, "numpy.ndarray"):
+                    self._sample[path] = SampleReading(kind, taken, _find_epsilon(taken.dtype))
                 elif taken is not None:
                     tensors.setdefault((taken.device, taken.dtype), {})[path] = taken
-                    self._sample[path] = Reading(kind, None, _find_epsilon(taken.dtype))
+                    self._sample[path] = SampleReading(kind, None, _find_epsilon(taken.dtype))
             elif (values := _take_other(leaf)) is not None:
-                self._sample[path] = Reading(kind, values.real.astype(float), _find_epsilon(values.dtype))
+                self._sample[path] = SampleReading(kind, values.real.astype(float), _find_epsilon(values.dtype))
         for alike in tensors.values():
             self._download(alike)
 
@@ -49,13 +49,13 @@ class LateSample:
         for path, tensor in tensors.items():
             kind, _, epsilon = self._sample[path]
             end = start + tensor.numel()
-            self._sample[path] = Reading(kind, values[start:end], epsilon)
+            self._sample[path] = SampleReading(kind, values[start:end], epsilon)
             start = end
 
     def has_arrived(self) -> bool:
         return all(event.query() for event in self._events)
 
-    def wait(self) -> Sample:
+    def wait(self) -> StateSample:
         for event in self._events:
             if not event.query():
                 event.synchronize()
@@ -96,7 +96,7 @@ def _take_torch(tensor: Any) -> Any:
     torch = sys.modules["torch"]
     plain = torch.Tensor, torch.nn.Parameter
     if type(tensor) not in plain or hasattr(tensor, "ds_tensor"):
-        tensor = local(tensor)
+        tensor = local_shard(tensor)
     if type(tensor) not in plain:
         return None
     places = _find_places(tensor.numel(), tensor.device)  # an error here must not leave a sample of only the small arrays
@@ -113,11 +113,11 @@ def _take_torch(tensor: Any) -> Any:
 def _take_other(array: Any) -> Any:
     import numpy as np
 
-    if is_jax(array):
+    if is_jax_array(array):
         return _take_jax(array)
     if not isinstance(array, np.ndarray):
         tf = sys.modules["tensorflow"]
-        array = tf.convert_to_tensor(local(array))
+        array = tf.convert_to_tensor(local_shard(array))
         if "CPU" not in array.device:
             array = tf.gather(tf.reshape(array, [-1]), _find_places(array.shape.num_elements()))
         array = np.asarray(array)

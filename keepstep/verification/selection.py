@@ -8,8 +8,8 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from keepstep.state.arrays import is_array, is_number
-from keepstep.state.parts import state_of
-from keepstep.verification.sketch import Kind, Leaves
+from keepstep.state.parts import get_part_state
+from keepstep.verification.sketch import ReadingKind, SelectedLeaves
 
 _Item = TypeVar("_Item")
 
@@ -18,32 +18,32 @@ MAX_KEYS, MAX_LEAVES, MAX_DEPTH = 16, 96, 8  # to visit in a tree
 LARGE_MAPPING = 4096  # of such a one, we see only the first keys
 
 
-def spread(items: Sequence[_Item], count: int) -> list[_Item]:
+def pick_evenly(items: Sequence[_Item], count: int) -> list[_Item]:
     """Return at most ``count`` evenly spaced items, with the first and the last. ``count`` is 2 or more."""
     if len(items) <= count:
         return list(items)
     return [items[index * (len(items) - 1) // (count - 1)] for index in range(count)]
 
 
-def choose_arrays(arrays: Mapping[_Item, Any], kind: Kind, count: int = MAJOR_ARRAYS) -> dict[_Item, Kind]:
+def choose_arrays(arrays: Mapping[_Item, Any], kind: ReadingKind, count: int = MAJOR_ARRAYS) -> dict[_Item, ReadingKind]:
     """Return the keys of ``count`` matrices as ``kind``, and those of a few other arrays. Without matrices, all arrays are alike."""
     matrices = [key for key, array in arrays.items() if len(array.shape) > 1]
     others = [key for key, array in arrays.items() if len(array.shape) <= 1]
     if not matrices:
-        return dict.fromkeys(spread(others, count), kind)
-    return dict.fromkeys(spread(matrices, count), kind) | dict.fromkeys(spread(others, MINOR_ARRAYS), Kind.MINOR)
+        return dict.fromkeys(pick_evenly(others, count), kind)
+    return dict.fromkeys(pick_evenly(matrices, count), kind) | dict.fromkeys(pick_evenly(others, MINOR_ARRAYS), ReadingKind.MINOR)
 
 
-def select_from_state(part: Any) -> Leaves:
+def select_from_state(part: Any) -> SelectedLeaves:
     """The ``Selection`` for a tree, a random generator, or an object with ``state_dict``."""
     numbers, arrays = [], {}
-    for path, leaf in _walk(state_of(part), "", MAX_DEPTH, MAX_LEAVES):
+    for path, leaf in _walk(get_part_state(part), "", MAX_DEPTH, MAX_LEAVES):
         if is_number(leaf):
-            numbers.append((path, Kind.NUMBER, leaf))
+            numbers.append((path, ReadingKind.NUMBER, leaf))
         elif is_array(leaf):
             arrays[path] = leaf
-    chosen = choose_arrays(arrays, Kind.ARRAY, 2 * MAJOR_ARRAYS) if arrays else {}
-    return [*spread(numbers, NUMBERS), *((path, kind, arrays[path]) for path, kind in chosen.items())]
+    chosen = choose_arrays(arrays, ReadingKind.ARRAY, 2 * MAJOR_ARRAYS) if arrays else {}
+    return [*pick_evenly(numbers, NUMBERS), *((path, kind, arrays[path]) for path, kind in chosen.items())]
 
 
 def _walk(node: Any, path: str, depth: int, budget: int) -> Iterator[tuple[str, Any]]:
@@ -58,6 +58,6 @@ def _walk(node: Any, path: str, depth: int, budget: int) -> Iterator[tuple[str, 
         children = [(0, node[0]), ("middle", node[len(node) // 2]), ("length", len(node)), (-1, node[-1])]
     else:
         children = list(enumerate(node))
-    children = spread(children, min(MAX_KEYS, max(2, budget)))
+    children = pick_evenly(children, min(MAX_KEYS, max(2, budget)))
     for key, child in children:
         yield from _walk(child, f"{path}/{key}", depth - 1, budget // len(children))

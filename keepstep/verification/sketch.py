@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from keepstep.compat import StrEnum
 
 
-class Kind(StrEnum):
+class ReadingKind(StrEnum):
     """What a difference in a value proves."""
 
     RATE = "rate"  # a learning rate, which no kernel rounds
@@ -22,20 +22,20 @@ class Kind(StrEnum):
     HINT = "hint"  # a metric. It may be a time too, so it only helps to find a cause
 
 
-class Reading(NamedTuple):
+class SampleReading(NamedTuple):
     """``values``: a float, or a NumPy array with one axis. ``epsilon``: the relative spacing of its original type; 0 for integers."""
 
-    kind: Kind
+    kind: ReadingKind
     values: Any
     epsilon: float = 0.0
 
 
-Leaves = Iterable[tuple[str, Kind, Any]]  # the path within a part, and a number or a live array
-Selection = Callable[[Any], Leaves]  # takes the part as it is now, and holds none of its arrays
-Sample = dict[str, Reading]  # by path, which starts with the name of a part
+SelectedLeaves = Iterable[tuple[str, ReadingKind, Any]]  # the path within a part, and a number or a live array
+LeafSelector = Callable[[Any], SelectedLeaves]  # takes the part as it is now, and holds none of its arrays
+StateSample = dict[str, SampleReading]  # by path, which starts with the name of a part
 
 
-def pack_sample(sample: Sample) -> bytes:
+def pack_sample(sample: StateSample) -> bytes:
     """Return a line of JSON with a row for each reading, followed by the values."""
     rows, chunks = [], []
     for path, (kind, values, epsilon) in sample.items():
@@ -49,12 +49,14 @@ def _encode_rows(rows: tuple[Any, ...]) -> bytes:
     return json.dumps(rows).encode() + b"\n"
 
 
-def unpack_sample(data: bytes) -> tuple[Sample, bytes]:
+def unpack_sample(data: bytes) -> tuple[StateSample, bytes]:
     """Return the first sample in ``data``, and the bytes after it. A float becomes an array. Raises ValueError, TypeError."""
     import numpy as np
 
     rows, rest = split_sample(data)
-    return {path: Reading(Kind(kind), np.frombuffer(values, dtype), float(epsilon)) for path, kind, epsilon, dtype, values in rows}, rest
+    return {
+        path: SampleReading(ReadingKind(kind), np.frombuffer(values, dtype), float(epsilon)) for path, kind, epsilon, dtype, values in rows
+    }, rest
 
 
 def split_sample(data: bytes) -> tuple[list[tuple[Any, ...]], bytes]:
@@ -67,7 +69,7 @@ def split_sample(data: bytes) -> tuple[list[tuple[Any, ...]], bytes]:
     return rows, bytes(rest)
 
 
-def are_equal(first: Reading, second: Reading) -> bool:
+def readings_equal(first: SampleReading, second: SampleReading) -> bool:
     """Compare bit for bit, so that NaN equals itself."""
     return _to_bytes(first.values) == _to_bytes(second.values)
 
@@ -76,9 +78,9 @@ def _to_bytes(values: Any) -> bytes:
     return struct.pack("d", values) if isinstance(values, float) else values.tobytes()
 
 
-def has_trained(before: Sample, after: Sample) -> bool:
+def has_trained(before: StateSample, after: StateSample) -> bool:
     """Return whether a weight has changed. If there are no weights, other arrays count, and without those, numbers."""
-    for kinds in (Kind.WEIGHT,), (Kind.ARRAY, Kind.MINOR), (Kind.NUMBER, Kind.RATE):
+    for kinds in (ReadingKind.WEIGHT,), (ReadingKind.ARRAY, ReadingKind.MINOR), (ReadingKind.NUMBER, ReadingKind.RATE):
         if paths := [path for path, reading in after.items() if reading.kind in kinds]:
-            return any(path in before and not are_equal(before[path], after[path]) for path in paths)
+            return any(path in before and not readings_equal(before[path], after[path]) for path in paths)
     return False

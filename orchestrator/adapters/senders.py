@@ -15,8 +15,8 @@ from typing import Any
 import httpx
 from standardwebhooks import Webhook
 
-from orchestrator.core.notifications.messages import Notice
-from orchestrator.core.notifications.receivers import MAIL, WEBHOOKS, service_of, url_problem
+from orchestrator.core.notifications.messages import Notification
+from orchestrator.core.notifications.receivers import MAIL, WEBHOOKS, url_problem, url_scheme
 
 TIMEOUT_S = 10.0
 BAD_NOTICE = frozenset({400, 413, 422})  # repeating it would only hold up the others
@@ -26,7 +26,7 @@ HARMLESS = str.maketrans({"<": "‹", ">": "›", "[": "(", "]": ")", "@": "@\u2
 NO_APPRISE = "mail and chat need the package apprise; run `pip install 'keepstep[notices]'` on every server, and restart them"
 
 
-class NotSent(Exception):
+class DeliveryError(Exception):
     """The text says why, without secrets. ``is_final``: the receiver would never accept this notice."""
 
     def __init__(self, text: str, is_final: bool = False) -> None:
@@ -37,8 +37,8 @@ class NotSent(Exception):
 def check_url(url: str) -> None:
     """Raises NotSent if a target must not have this URL, or if no notice could ever reach it."""
     if (problem := url_problem(url)) is not None:
-        raise NotSent(problem)
-    if service_of(url) not in WEBHOOKS:
+        raise DeliveryError(problem)
+    if url_scheme(url) not in WEBHOOKS:
         _apprise(url)
         return
     try:
@@ -46,21 +46,21 @@ def check_url(url: str) -> None:
     except (httpx.InvalidURL, ValueError):
         host = ""
     if not host:
-        raise NotSent("has no valid host and port; write it as https://host/path")
+        raise DeliveryError("has no valid host and port; write it as https://host/path")
 
 
-def send(notice: Notice, url: str, secret: str | None = None) -> None:
+def send_notification(notice: Notification, url: str, secret: str | None = None) -> None:
     """Send a notice. ``secret`` signs it for a webhook. Raises NotSent. A receiver that answers slowly enough can block this forever."""
     _keep_urls_out_of_logs()
     try:
-        if service_of(url) in WEBHOOKS:
+        if url_scheme(url) in WEBHOOKS:
             _post(notice, url, secret)
         else:
             _notify(notice, url)
-    except NotSent:
+    except DeliveryError:
         raise
     except Exception as error:
-        raise NotSent(f"the receiver cannot be reached ({type(error).__name__})") from None
+        raise DeliveryError(f"the receiver cannot be reached ({type(error).__name__})") from None
 
 
 def _keep_urls_out_of_logs() -> None:
@@ -69,7 +69,7 @@ def _keep_urls_out_of_logs() -> None:
     logging.getLogger("apprise").propagate = False
 
 
-def _post(notice: Notice, url: str, secret: str | None) -> None:
+def _post(notice: Notification, url: str, secret: str | None) -> None:
     at = datetime.fromtimestamp(notice.at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     text = html.escape(notice.text, quote=False)  # the webhooks of chat services read <...> as a mention or a link
     about = {"node": notice.node, "job_id": notice.job_id, "project": notice.project, "others": notice.others}
@@ -80,7 +80,7 @@ def _post(notice: Notice, url: str, secret: str | None) -> None:
         headers["webhook-signature"] = Webhook(secret).sign(notice.message_id, now, body)
     with httpx.stream("POST", url, content=body, headers=headers, timeout=TIMEOUT_S) as answer:
         if not answer.is_success:
-            raise NotSent(f"the receiver answered with status {answer.status_code}", answer.status_code in BAD_NOTICE)
+            raise DeliveryError(f"the receiver answered with status {answer.status_code}", answer.status_code in BAD_NOTICE)
 
 
 def _apprise(url: str) -> Any:
@@ -88,7 +88,7 @@ def _apprise(url: str) -> Any:
     try:
         import apprise
     except ImportError:
-        raise NotSent(NO_APPRISE) from None
+        raise DeliveryError(NO_APPRISE) from None
     _keep_urls_out_of_logs()
     asset = apprise.AppriseAsset(
         app_id="KeepStep", app_desc="KeepStep", async_mode=False, image_url_mask="", image_url_logo="", http_redirects=False
@@ -98,23 +98,23 @@ def _apprise(url: str) -> Any:
     except Exception:
         service = None
     if service is None:
-        raise NotSent(f"is not a valid {service_of(url)}:// URL; compare it with Apprise's documentation for that service")
+        raise DeliveryError(f"is not a valid {url_scheme(url)}:// URL; compare it with Apprise's documentation for that service")
     if len(service) > 1:  # if one of them failed, each retry would reach the others again
-        raise NotSent(f"names {len(service)} recipients or channels, but a target has one; add a target for each, or use cc for mail")
+        raise DeliveryError(f"names {len(service)} recipients or channels, but a target has one; add a target for each, or use cc for mail")
     service.socket_connect_timeout = service.socket_read_timeout = TIMEOUT_S
     service.discovery = False  # with it, a Matrix server could name any other address
     return apprise.Apprise(service, asset=asset)
 
 
-def _notify(notice: Notice, url: str) -> None:
+def _notify(notice: Notification, url: str) -> None:
     text = " ".join(notice.text.split())
-    if service_of(url) in MAIL:
+    if url_scheme(url) in MAIL:
         title, body = f"KeepStep: {text.partition('. See `')[0][:SUBJECT_CHARACTERS]}", text
     else:
         title, body = "", text.translate(HARMLESS)[:CHAT_CHARACTERS]
     with _apprise(url).notify(body, title, body_format="text", log_level=logging.DEBUG) as result:
         if not result:
-            raise NotSent(_reason("\n".join(entry.message for entry in result.logs())))
+            raise DeliveryError(_reason("\n".join(entry.message for entry in result.logs())))
 
 
 def _reason(log: str) -> str:

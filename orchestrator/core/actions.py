@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from orchestrator.core.model.entities import Attempt, Event, Job
-from orchestrator.core.model.periods import Period
+from orchestrator.core.model.entities import Attempt, Job, JobEvent
+from orchestrator.core.model.periods import LedgerPeriod
 from orchestrator.core.model.states import JobState
-from orchestrator.core.scheduling.demand import Demand
+from orchestrator.core.scheduling.demand import ClusterDemand
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, Incident, RunEnded
 
@@ -56,11 +56,11 @@ class RemoveGroup:
     keep_snapshots: bool = False  # for the next attempt
 
 
-Action = CreateGroup | ReviseGroup | GrantNodes | EndGroup | RemoveGroup
+ReconcilerAction = CreateGroup | ReviseGroup | GrantNodes | EndGroup | RemoveGroup
 
 
 @dataclass(frozen=True, slots=True)
-class JobStep:
+class JobUpdate:
     """The decision about one job. ``job`` carries the version that was read; the store writes version + 1.
 
     ``changed`` is False if nothing needs saving. The actions run anyway.
@@ -68,14 +68,14 @@ class JobStep:
 
     job: Job
     attempt: Attempt | None
-    events: tuple[Event, ...] = ()
+    events: tuple[JobEvent, ...] = ()
     incidents: tuple[Incident, ...] = ()  # upserted by (job, attempt, generation)
     checkpoints: tuple[CheckpointRecord, ...] = ()  # upserted by url
     pruned: tuple[str, ...] = ()  # urls of checkpoints to delete from the database
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
-    actions: tuple[Action, ...] = ()
+    actions: tuple[ReconcilerAction, ...] = ()
     changed: bool = True
-    periods: tuple[Period, ...] = ()  # of the attempt; upserted by number, or deleted if they have no length
+    periods: tuple[LedgerPeriod, ...] = ()  # of the attempt; upserted by number, or deleted if they have no length
     run_ended: RunEnded | None = None  # corrects the periods of an earlier attempt
     lost_steps: int = 0  # the job has failed without saving its last steps, so the ledger books their time as lost
     same_ranks: bool = False  # the attempt's row has these ranks already, which can take megabytes
@@ -87,9 +87,9 @@ class JobStep:
 
 
 @dataclass(frozen=True)
-class Plan:
-    steps: tuple[JobStep, ...]
+class ReconcilePlan:
+    steps: tuple[JobUpdate, ...]
     look_again_at: float | None  # Unix seconds; None: only when something changes
     sweep: tuple[RemoveGroup, ...] = ()  # stray groups to remove
     broken: dict[str, str] = field(default_factory=dict)  # job id -> log message about a decision or booking that failed
-    demand: Demand = ()
+    demand: ClusterDemand = ()

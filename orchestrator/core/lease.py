@@ -17,7 +17,7 @@ LEASE_S = 3.0  # without a heartbeat for this long, the leader is considered gon
 
 
 @dataclass(frozen=True)
-class Lease:
+class LeaderLease:
     """The database row that all servers share. ``fence``: fencing token; ``holder``: the leader, if any; ``cluster``: the Ray cluster in
     which jobs may run, None if none do; ``beats``: heartbeat count; ``passed_at``: end of the newest control loop pass, Unix seconds."""
 
@@ -29,25 +29,25 @@ class Lease:
 
 
 @dataclass(frozen=True)
-class Watch:
+class LeaseObservation:
     """The lease as last read, and since when it has not changed, in seconds of the watcher's monotonic clock."""
 
-    lease: Lease
+    lease: LeaderLease
     since: float
 
 
-def watch(before: Watch | None, lease: Lease, now: float) -> Watch:
+def observe_lease(before: LeaseObservation | None, lease: LeaderLease, now: float) -> LeaseObservation:
     """Update the watch with a ``lease`` that was read at ``now``."""
     still = before is not None and (before.lease.fence, before.lease.beats) == (lease.fence, lease.beats)
-    return Watch(lease, before.since if before is not None and still else now)
+    return LeaseObservation(lease, before.since if before is not None and still else now)
 
 
-def free(watched: Watch, cluster: str, now: float) -> bool:
+def can_take_lease(watched: LeaseObservation, cluster: str, now: float) -> bool:
     """Return whether a server of ``cluster`` may take the lease: it was released or has expired, and no jobs run in another cluster."""
     lease = watched.lease
-    return not foreign(lease, cluster) and (lease.holder is None or now - watched.since >= LEASE_S)
+    return not is_foreign_lease(lease, cluster) and (lease.holder is None or now - watched.since >= LEASE_S)
 
 
-def foreign(lease: Lease, cluster: str) -> bool:
+def is_foreign_lease(lease: LeaderLease, cluster: str) -> bool:
     """Return whether jobs may run in another cluster, where a server of ``cluster`` cannot see them."""
     return lease.cluster not in (None, cluster)

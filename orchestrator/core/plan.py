@@ -9,26 +9,28 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from operator import attrgetter
 
-from orchestrator.core.actions import JobStep, Plan, RemoveGroup
-from orchestrator.core.ledger.booking import book
+from orchestrator.core.actions import JobUpdate, ReconcilePlan, RemoveGroup
+from orchestrator.core.ledger.booking import book_time
 from orchestrator.core.lifecycle import chains, inactive_jobs, transitions
-from orchestrator.core.lifecycle.group_spec import Roots
-from orchestrator.core.lifecycle.inactive_jobs import waits
-from orchestrator.core.lifecycle.kept_snapshots import spare_snapshots, tend_snapshots
+from orchestrator.core.lifecycle.group_spec import StorageLayout
+from orchestrator.core.lifecycle.inactive_jobs import is_waiting_for_nodes
+from orchestrator.core.lifecycle.kept_snapshots import spare_snapshots, update_snapshot_site
 from orchestrator.core.lifecycle.pauses import watch_pause
 from orchestrator.core.lifecycle.preemptibility import has_overstayed
-from orchestrator.core.model.claims import Remedy
-from orchestrator.core.model.entities import Job, World
-from orchestrator.core.model.holds import hold
-from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.model.claims import EvictionKind
+from orchestrator.core.model.entities import ClusterView, Job
+from orchestrator.core.model.holds import find_hold
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.placement.copy_holders import assign_holders
 from orchestrator.core.placement.grants import grant_nodes, with_claim_event
-from orchestrator.core.placement.queue import Decided, decide_queue
+from orchestrator.core.placement.queue import QueueDecision, decide_queue
 from orchestrator.core.placement.unchanged_jobs import RestingJobs
-from orchestrator.core.scheduling.outcomes import Placement
+from orchestrator.core.scheduling.outcomes import JobPlacement
 
 
-def plan(world: World, now: float, roots: Roots, *, book_all: bool = False, resting: RestingJobs | None = None) -> Plan:
+def plan_jobs(
+    world: ClusterView, now: float, roots: StorageLayout, *, book_all: bool = False, resting: RestingJobs | None = None
+) -> ReconcilePlan:
     """Return what to save and do, given the ``world`` as observed at ``now`` (Unix seconds).
 
     ``book_all``: also book the time of jobs without news, because their cluster is about to stop. ``resting``: what earlier plans
@@ -37,11 +39,11 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False, rest
     awake = resting.wake(world, now)
     orphaned = {job_id for job_id, _ in world.orphaned_groups}
     steps, broken = _decide_each(awake, world, orphaned, resting, now, roots)
-    waiting = [step.job for step in steps.values() if not step.changed and waits(step.job)]
-    decided = decide_queue(_after(world, awake, steps, broken), waiting, now, resting)
+    waiting = [step.job for step in steps.values() if not step.changed and is_waiting_for_nodes(step.job)]
+    decided = decide_queue(_apply_updates(world, awake, steps, broken), waiting, now, resting)
     if woken := [resting.jobs[job_id] for job_id in decided.answers if job_id in resting.jobs]:
         awake = tuple(sorted((*awake, *woken), key=attrgetter("created_at", "id")))
-        steps |= {job.id: JobStep(job, world.attempts.get(job.id), changed=False) for job in woken}
+        steps |= {job.id: JobUpdate(job, world.attempts.get(job.id), changed=False) for job in woken}
     broken |= _add_copies(steps, world, decided, now)
     steps |= _share_nodes(steps, world, decided, now, roots)
     stepped = [job for job in awake if job.id in steps]
@@ -51,7 +53,7 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False, rest
         if job.id not in resting.steady and job.id not in orphaned and job.id not in broken:
             resting.add(job, steps[job.id], world, now)
     owners = {job.id: job for job in awake if job.id in orphaned}
-    return Plan(
+    return ReconcilePlan(
         steps=tuple(steps.values()),
         look_again_at=min((step.job.look_again_at for step in steps.values() if step.job.look_again_at is not None), default=None),
         sweep=tuple(spare_snapshots(RemoveGroup(*key), owners.get(key[0])) for key in sorted(world.orphaned_groups)),
@@ -61,10 +63,10 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False, rest
 
 
 def _decide_each(
-    jobs: Collection[Job], world: World, orphaned: Collection[str], resting: RestingJobs, now: float, roots: Roots
-) -> tuple[dict[str, JobStep], dict[str, str]]:
+    jobs: Collection[Job], world: ClusterView, orphaned: Collection[str], resting: RestingJobs, now: float, roots: StorageLayout
+) -> tuple[dict[str, JobUpdate], dict[str, str]]:
     """Return the steps before scheduling, and the errors, by job id."""
-    steps: dict[str, JobStep] = {}
+    steps: dict[str, JobUpdate] = {}
     broken: dict[str, str] = {}
     victims = _find_victims(jobs, now)
     for job in jobs:
@@ -72,19 +74,19 @@ def _decide_each(
         if job.id in orphaned and key not in world.groups:  # wait until its stray group is removed
             problem = next((text for (job_id, _), text in world.removal_problems.items() if job_id == job.id), None)
             if problem is not None and job.state is JobState.PENDING:
-                steps[job.id] = inactive_jobs.held_up(job, world.attempts.get(job.id), problem, now)
+                steps[job.id] = inactive_jobs.wait_for_stray_group(job, world.attempts.get(job.id), problem, now)
         elif job.id in resting.steady:
             steps[job.id] = resting.steady[job.id].step
         else:
             try:
                 must_leave = key in victims and has_overstayed(job, now)
-                steps[job.id] = tend_snapshots(_decide(job, world, now, roots, must_leave), world.nodes, now)
+                steps[job.id] = update_snapshot_site(_decide(job, world, now, roots, must_leave), world.nodes, now)
             except Exception as error:
                 broken[job.id] = f"KeepStep cannot decide what to do with this job and leaves it alone: {type(error).__name__}: {error}"
     return steps, broken
 
 
-def _add_copies(steps: dict[str, JobStep], world: World, decided: Decided, now: float) -> dict[str, str]:
+def _add_copies(steps: dict[str, JobUpdate], world: ClusterView, decided: QueueDecision, now: float) -> dict[str, str]:
     """Add the changes of copy holders to ``steps``. Return an error under an empty job id, because all jobs can go on without them."""
     try:
         steps.update(assign_holders(steps, world, decided.schedule.placed if decided.schedule else {}, now))
@@ -93,25 +95,32 @@ def _add_copies(steps: dict[str, JobStep], world: World, decided: Decided, now: 
     return {}
 
 
-def _add_bookings(jobs: Iterable[Job], steps: dict[str, JobStep], world: World, now: float, at_once: bool) -> dict[str, str]:
+def _add_bookings(jobs: Iterable[Job], steps: dict[str, JobUpdate], world: ClusterView, now: float, at_once: bool) -> dict[str, str]:
     """Add the bookings to ``steps``, and return errors by job id. A step whose booking fails stays valid."""
     nodes, errors = {node.id: node for node in world.nodes or ()}, {}
     for job in jobs:
         try:
             view = world.groups.get((job.id, job.attempt))
-            steps[job.id] = book(steps[job.id], job, world.attempts.get(job.id), view, nodes, now, at_once, world.idle_gpus.get(job.id, {}))
+            steps[job.id] = book_time(
+                steps[job.id], job, world.attempts.get(job.id), view, nodes, now, at_once, world.idle_gpus.get(job.id, {})
+            )
         except Exception as error:
             errors[job.id] = f"KeepStep still manages this job, but cannot update its ledger: {type(error).__name__}: {error}"
     return errors
 
 
-def _decide(job: Job, world: World, now: float, roots: Roots, must_leave: bool) -> JobStep:
+def _decide(job: Job, world: ClusterView, now: float, roots: StorageLayout, must_leave: bool) -> JobUpdate:
     key, attempt = (job.id, job.attempt), world.attempts.get(job.id)
-    if job.chain.awaits and job.state is JobState.PENDING and job.desired is Desired.RUN:
-        return chains.follow(job, world.parents, now)
-    held = hold(job, world.sets, world.rules.projects, now)
-    if waits(job) and not held and (attempt is None or attempt.state is AttemptState.ENDED) and inactive_jobs.run_limit(job) is None:
-        return JobStep(job, attempt, changed=False)  # the rules would change nothing, and a queue may be long
+    if job.chain.awaits and job.state is JobState.PENDING and job.desired is DesiredJobState.RUN:
+        return chains.decide_chained_job(job, world.parents, now)
+    held = find_hold(job, world.sets, world.rules.projects, now)
+    if (
+        is_waiting_for_nodes(job)
+        and not held
+        and (attempt is None or attempt.state is AttemptState.ENDED)
+        and inactive_jobs.run_deadline(job) is None
+    ):
+        return JobUpdate(job, attempt, changed=False)  # the rules would change nothing, and a queue may be long
     view, problem = world.groups.get(key), world.removal_problems.get(key)
     return transitions.decide_job(job, attempt, view, key in world.removed, now, roots, problem, held, must_leave, world.without_storage)
 
@@ -119,10 +128,10 @@ def _decide(job: Job, world: World, now: float, roots: Roots, must_leave: bool) 
 def _find_victims(jobs: Iterable[Job], now: float) -> set[tuple[str, int]]:
     """Return the attempts that saved claims want to end by now."""
     claims = (claim for job in jobs if (claim := job.turn.claim) and claim.binds and claim.due_at <= now)
-    return {(one.job_id, one.attempt) for claim in claims for one in claim.evictions if one.remedy is Remedy.SUSPEND}
+    return {(one.job_id, one.attempt) for claim in claims for one in claim.evictions if one.remedy is EvictionKind.SUSPEND}
 
 
-def _after(world: World, awake: Iterable[Job], steps: Mapping[str, JobStep], broken: Collection[str]) -> World:
+def _apply_updates(world: ClusterView, awake: Iterable[Job], steps: Mapping[str, JobUpdate], broken: Collection[str]) -> ClusterView:
     """Return the world of the ``awake`` jobs after these steps. An attempt that has just ended keeps its room until the next pass."""
     changed = ((step.job, step.attempt) for step in steps.values() if step.changed)
     live = {job.id: (job, attempt) for job, attempt in changed if attempt and attempt.state is not AttemptState.ENDED}
@@ -130,13 +139,15 @@ def _after(world: World, awake: Iterable[Job], steps: Mapping[str, JobStep], bro
     return replace(world, jobs=jobs, attempts=world.attempts | {job_id: attempt for job_id, (_, attempt) in live.items()})
 
 
-def _share_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, now: float, roots: Roots) -> dict[str, JobStep]:
+def _share_nodes(
+    steps: Mapping[str, JobUpdate], world: ClusterView, decided: QueueDecision, now: float, roots: StorageLayout
+) -> dict[str, JobUpdate]:
     """Return the steps that the scheduler changes: of waiting jobs, and of those that get or give up nodes."""
     changed = grant_nodes(steps, world, decided, now, roots)
     for job_id, answer in decided.answers.items():
         job, attempt = steps[job_id].job, world.attempts.get(job_id)
-        if isinstance(answer, Placement):
-            changed[job_id] = inactive_jobs.place(job, attempt, answer, now, roots)
+        if isinstance(answer, JobPlacement):
+            changed[job_id] = inactive_jobs.place_job(job, attempt, answer, now, roots)
         else:
-            changed[job_id] = with_claim_event(inactive_jobs.wait(job, attempt, answer, now), job, decided, now)
+            changed[job_id] = with_claim_event(inactive_jobs.keep_waiting(job, attempt, answer, now), job, decided, now)
     return changed

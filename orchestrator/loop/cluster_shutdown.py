@@ -9,62 +9,64 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from orchestrator.core.actions import EndGroup, JobStep
-from orchestrator.core.lifecycle.group_spec import Roots
+from orchestrator.core.actions import EndGroup, JobUpdate
+from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.lifecycle.report_validation import validate_views
-from orchestrator.core.lifecycle.transitions import END_MARGIN_S, going_down, grace_of, taken_down
-from orchestrator.core.model.entities import Attempt, GroupView, Job, Presence, World
+from orchestrator.core.lifecycle.transitions import END_MARGIN_S, begin_takedown, job_grace_s, record_takedown
+from orchestrator.core.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job
 from orchestrator.core.model.states import AttemptState
-from orchestrator.core.plan import plan
-from orchestrator.errors import Conflict, Unavailable
-from orchestrator.ports import Clock, Groups, Store
+from orchestrator.core.plan import plan_jobs
+from orchestrator.errors import Unavailable, VersionConflictError
+from orchestrator.ports import GroupBackend, JobStore, WallClock
 from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
 
 RESPONSE_S = 15.0  # for a group to report; its coordinator may be restarting
 POLL_INTERVAL_S = 0.25
 
 
-def live(store: Store) -> tuple[tuple[Job, ...], dict[str, Attempt]]:
+def list_live_jobs(store: JobStore) -> tuple[tuple[Job, ...], dict[str, Attempt]]:
     """Return jobs with running groups, and all newest attempts by job id. Raises Unavailable."""
     jobs, attempts = store.open_jobs()
     over = (AttemptState.REMOVING, AttemptState.ENDED)
     return tuple(job for job in jobs if job.id in attempts and attempts[job.id].state not in over), attempts
 
 
-def stop_jobs(store: Store, groups: Groups, fence: int, clock: Clock, roots: Roots, save: bool, sleep: Callable[[float], None]) -> bool:
+def stop_jobs(
+    store: JobStore, groups: GroupBackend, fence: int, clock: WallClock, roots: StorageLayout, save: bool, sleep: Callable[[float], None]
+) -> bool:
     """Store the groups' last reports. ``save``: first let them write their newest state to storage and end.
 
     Return False if some groups did not respond or end in time. Raises Unavailable if the database does not respond."""
-    jobs, attempts = live(store)
+    jobs, attempts = list_live_jobs(store)
     if save:
-        _record(store, fence, [going_down(job, attempts[job.id], clock.now()) for job in jobs])
-    grace_s = max((grace_of(job, attempts[job.id]) for job in jobs), default=0.0)
+        _record(store, fence, [begin_takedown(job, attempts[job.id], clock.now()) for job in jobs])
+    grace_s = max((job_grace_s(job, attempts[job.id]) for job in jobs), default=0.0)
     heard_at = clock.now()
     deadline = heard_at + (grace_s + FINAL_SAVE_S + END_MARGIN_S if save else RESPONSE_S)
     while clock.now() < min(deadline, heard_at + RESPONSE_S):
         awaited = _decide_once(store, groups, fence, clock.now(), roots, save)
         if not awaited:
             return True
-        if Presence.PRESENT in awaited:
+        if GroupPresence.PRESENT in awaited:
             heard_at = clock.now()
         sleep(POLL_INTERVAL_S)
     return False
 
 
-def _decide_once(store: Store, groups: Groups, fence: int, now: float, roots: Roots, save: bool) -> set[Presence]:
+def _decide_once(store: JobStore, groups: GroupBackend, fence: int, now: float, roots: StorageLayout, save: bool) -> set[GroupPresence]:
     """Make one pass of the control loop that starts nothing. Return the presence of the groups that are worth waiting for."""
-    jobs, attempts = live(store)
+    jobs, attempts = list_live_jobs(store)
     try:
         views = groups.observe([(job.id, job.attempt) for job in jobs], None)
     except Unavailable:
-        return {Presence.UNKNOWN}
+        return {GroupPresence.UNKNOWN}
     views = validate_views(views, jobs, attempts, roots.folder_of, now)
-    steps = plan(World(jobs, attempts, views, nodes=None), now, roots, book_all=True).steps
+    steps = plan_jobs(ClusterView(jobs, attempts, views, nodes=None), now, roots, book_all=True).steps
     try:
         for step in steps:
             store.save_step(step, fence)
-    except Conflict:  # a user has just changed the job
-        return {Presence.UNKNOWN}
+    except VersionConflictError:  # a user has just changed the job
+        return {GroupPresence.UNKNOWN}
     for end in (action for step in steps for action in step.actions if save and isinstance(action, EndGroup)):
         with suppress(Unavailable):  # the next pass asks again
             groups.end(end.job_id, end.attempt, end.grace_s, end.save, fence)
@@ -72,23 +74,23 @@ def _decide_once(store: Store, groups: Groups, fence: int, now: float, roots: Ro
     return {view.presence for step, view in seen if _is_awaited(step, view, save)}
 
 
-def _is_awaited(step: JobStep, view: GroupView, save: bool) -> bool:
+def _is_awaited(step: JobUpdate, view: GroupView, save: bool) -> bool:
     """Return whether the group still has something to report. If all ranks have exited with 0, its result is about to come."""
-    if view.presence is Presence.ABSENT or step.attempt is None or step.attempt.state is AttemptState.REMOVING:
+    if view.presence is GroupPresence.ABSENT or step.attempt is None or step.attempt.state is AttemptState.REMOVING:
         return False
-    return save or step.job.unreachable_since is not None or step.attempt.all_left
+    return save or step.job.unreachable_since is not None or step.attempt.have_all_ranks_succeeded
 
 
-def mark(store: Store, fence: int, clock: Clock) -> list[Job]:
+def mark_taken_down(store: JobStore, fence: int, clock: WallClock) -> list[Job]:
     """Mark all jobs that have not finished as taken down, and return them. Raises Unavailable."""
     jobs, attempts = store.open_jobs()
-    steps = [taken_down(job, attempts.get(job.id), clock.now()) for job in jobs]
+    steps = [record_takedown(job, attempts.get(job.id), clock.now()) for job in jobs]
     return _record(store, fence, steps)
 
 
-def _record(store: Store, fence: int, steps: list[JobStep | None]) -> list[Job]:
+def _record(store: JobStore, fence: int, steps: list[JobUpdate | None]) -> list[Job]:
     saved = []
     for step in filter(None, steps):
-        with suppress(Conflict):  # a user has just cancelled it
+        with suppress(VersionConflictError):  # a user has just cancelled it
             saved.append(store.save_step(step, fence))
     return saved

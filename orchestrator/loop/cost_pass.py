@@ -9,18 +9,18 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from keepstep.reasons import EventReason, Reason
-from orchestrator.adapters.db.repositories.cost_limits import Owner, SqlCostLimits
+from orchestrator.adapters.db.repositories.cost_limits import OwnerT, SqlCostLimits
 from orchestrator.core.ledger.booking import HOLDING, unposted_s
-from orchestrator.core.ledger.cost_alerts import alerts
-from orchestrator.core.ledger.totals import Selection
-from orchestrator.core.model.cost_limits import CostLimit, Spending, judged
-from orchestrator.core.model.entities import Attempt, Event, Job, World
+from orchestrator.core.ledger.cost_alerts import list_cost_alerts
+from orchestrator.core.ledger.totals import LedgerQuery
+from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending, evaluate_limit
+from orchestrator.core.model.entities import Attempt, ClusterView, Job, JobEvent
 from orchestrator.core.model.holds import PAUSE_WITHIN_S
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.model.projects import Project
-from orchestrator.core.notifications.messages import Notice, NoticeEvent
+from orchestrator.core.notifications.messages import NoticeEvent, Notification
 from orchestrator.services.event_log import log_events
-from orchestrator.services.jobs.results.costs import Costs, select_limited
+from orchestrator.services.jobs.results.costs import CostService, select_limited
 
 PAUSE_S = 2.0  # besides one step, from the pass before the limit until the ranks have paused
 FAST_S, REUSE = 0.005, 50  # a slower sum is carried forward for this many times its duration
@@ -28,7 +28,7 @@ RUNNING_S, IDLE_S = 30.0, 600.0  # how long a sum is reused at most while the li
 _EVENTS: dict[str, str] = {EventReason.COST_UNKNOWN: NoticeEvent.COST_WARNING}
 
 
-class _Sum(NamedTuple):
+class _CachedSpending(NamedTuple):
     spent: float
     at: float
     valid_until: float
@@ -36,11 +36,11 @@ class _Sum(NamedTuple):
 
 
 class CostPass:
-    def __init__(self, store: SqlCostLimits, costs: Costs) -> None:
+    def __init__(self, store: SqlCostLimits, costs: CostService) -> None:
         self._store, self._costs = store, costs
-        self._sums: dict[tuple[str, CostLimit], _Sum] = {}
+        self._sums: dict[tuple[str, CostLimit], _CachedSpending] = {}
 
-    def run(self, world: World, fence: int, now: float) -> World:
+    def run(self, world: ClusterView, fence: int, now: float) -> ClusterView:
         """Return the world with the limits as they stand now. Raises Unavailable, LeaseLost."""
         projects, known, self._sums = world.rules.projects, self._sums, {}
         if not any(owner.cost_limit for owners in (world.jobs, world.sets.values(), projects.values()) for owner in owners):
@@ -51,7 +51,7 @@ class CostPass:
                 for key in (job.id, job.member_of, f"project {job.project}"):
                     live[key].append(attempt)
 
-        def checked(key: str, owner: Owner) -> Owner:
+        def checked(key: str, owner: OwnerT) -> OwnerT:
             if (limit := owner.cost_limit) is None or (isinstance(owner, Job) and owner.started_at is None and not live[key]):
                 return owner
             limit = limit.in_month(now) if isinstance(owner, Project) else limit
@@ -68,8 +68,8 @@ class CostPass:
         )
 
     def _spending(
-        self, key: str, selection: Selection, limit: CostLimit, live: Sequence[Attempt], old: _Sum | None, now: float
-    ) -> Spending:
+        self, key: str, selection: LedgerQuery, limit: CostLimit, live: Sequence[Attempt], old: _CachedSpending | None, now: float
+    ) -> CurrentSpending:
         rates = [(attempt, self._costs.rate(attempt.meter.open[-1].shares, now)) for attempt in live if attempt.meter]
         hourly, attempts = sum(rate.hourly or 0.0 for _, rate in rates), frozenset((one.job_id, one.number) for one in live)
         if old is not None and old.at <= now < old.valid_until and old.attempts == attempts:
@@ -79,20 +79,20 @@ class CostPass:
             spent = (self._costs.sum(selection).cost() or 0.0) + sum((r.hourly or 0.0) * unposted_s(a, now) / HOUR for a, r in rates)
             took_s, is_far = time.perf_counter() - began, spent + hourly * 2 * RUNNING_S / HOUR < limit.amount
             reuse_s = IDLE_S if not live else RUNNING_S if is_far else REUSE * took_s * (took_s > FAST_S)
-            found = _Sum(spent, now, now + reuse_s, attempts)
+            found = _CachedSpending(spent, now, now + reuse_s, attempts)
         self._sums[key, limit] = found
         stopping = sum((rate.hourly or 0.0) * _pause_s(attempt) / HOUR for attempt, rate in rates)
-        return Spending(found.spent, hourly, stopping, frozenset().union(*(rate.missing for _, rate in rates)))
+        return CurrentSpending(found.spent, hourly, stopping, frozenset().union(*(rate.missing for _, rate in rates)))
 
-    def _saved(self, owner: Owner, limit: CostLimit, spending: Spending, fence: int, now: float) -> Owner:
-        if (new := judged(limit, spending)) == limit:
+    def _saved(self, owner: OwnerT, limit: CostLimit, spending: CurrentSpending, fence: int, now: float) -> OwnerT:
+        if (new := evaluate_limit(limit, spending)) == limit:
             return owner
-        said = [(str(reason), text) for reason, text in alerts(owner, limit, new, spending, self._costs.currency)]
+        said = [(str(reason), text) for reason, text in list_cost_alerts(owner, limit, new, spending, self._costs.currency)]
         job_id, project = (owner.id, owner.project) if isinstance(owner, Job) else (None, owner.name)
         events = [
-            Event(job_id, now, reason, text) for reason, text in said if job_id and reason != Reason.COST_LIMIT_REACHED
+            JobEvent(job_id, now, reason, text) for reason, text in said if job_id and reason != Reason.COST_LIMIT_REACHED
         ]  # its state will say so
-        notices = [Notice(now, _EVENTS.get(reason, reason), f"{text}.", job_id=job_id, project=project) for reason, text in said]
+        notices = [Notification(now, _EVENTS.get(reason, reason), f"{text}.", job_id=job_id, project=project) for reason, text in said]
         if (saved := self._store.save(owner, new, events, notices, fence)) is None:
             return owner  # someone has just changed the limit
         log_events(*events)

@@ -13,39 +13,39 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
 
-from orchestrator.core.actions import Action, CreateGroup, EndGroup, GrantNodes, RemoveGroup, ReviseGroup
+from orchestrator.core.actions import CreateGroup, EndGroup, GrantNodes, ReconcilerAction, RemoveGroup, ReviseGroup
 from orchestrator.errors import LeaseLost, Locked, Unavailable
-from orchestrator.ports import Groups
+from orchestrator.ports import GroupBackend
 from orchestrator.services.secrets import JobSecrets
 from workers.contract.group_spec import GroupSpec
 
 _log = logging.getLogger(__name__)
-Key = tuple[str, int]
-WithUser = Callable[[GroupSpec], GroupSpec]  # adds the Unix user of the job's project
-Submit = Callable[[Callable[[], bool]], "Future[bool]"]
+AttemptKey = tuple[str, int]
+UserAssigner = Callable[[GroupSpec], GroupSpec]  # adds the Unix user of the job's project
+TaskSubmitter = Callable[[Callable[[], bool]], "Future[bool]"]
 
 
-class Executor:
+class ActionExecutor:
     """``require`` returns the lease's fence or raises LeaseLost. ``submit`` is a thread pool's.
 
     After a group is removed, ``settle`` is called with its job's id and ``wake`` is set, because another job may wait for the nodes."""
 
     def __init__(
         self,
-        groups: Groups,
+        groups: GroupBackend,
         require: Callable[[], int],
-        submit: Submit,
+        submit: TaskSubmitter,
         wake: threading.Event,
         secrets: JobSecrets,
         settle: Callable[[str], None],
-        with_user: WithUser,
+        with_user: UserAssigner,
     ) -> None:
         self._groups, self._require, self._submit, self._wake, self._secrets = groups, require, submit, wake, secrets
         self._settle, self._with_user = settle, with_user
-        self._running: dict[Key, tuple[Action, Future[bool]]] = {}
+        self._running: dict[AttemptKey, tuple[ReconcilerAction, Future[bool]]] = {}
         self.errors = 0
 
-    def start(self, actions: Iterable[Action]) -> None:
+    def start(self, actions: Iterable[ReconcilerAction]) -> None:
         """Start the actions, except for groups that still have a running one."""
         for action in actions:
             key = _key(action)
@@ -55,10 +55,10 @@ class Executor:
                 if isinstance(action, RemoveGroup):
                     future.add_done_callback(self._removed)
 
-    def collect(self) -> tuple[frozenset[Key], dict[Key, str]]:
+    def collect(self) -> tuple[frozenset[AttemptKey], dict[AttemptKey, str]]:
         """Return which groups were removed since the last call, and why the removal of others failed."""
-        removed: set[Key] = set()
-        problems: dict[Key, str] = {}
+        removed: set[AttemptKey] = set()
+        problems: dict[AttemptKey, str] = {}
         for key, (action, future) in list(self._running.items()):
             if not future.done():
                 continue
@@ -70,7 +70,7 @@ class Executor:
                 removed.add(key)
         return frozenset(removed), problems
 
-    def _problem(self, action: Action, future: Future[bool]) -> str | None:
+    def _problem(self, action: ReconcilerAction, future: Future[bool]) -> str | None:
         """Return why the action must be repeated, in one line; None: it succeeded."""
         error = future.exception()
         if error is None:
@@ -84,7 +84,7 @@ class Executor:
         _log.error("%s failed; KeepStep tries again", name, exc_info=error, extra=about)
         return f"{type(error).__name__}: {error}".splitlines()[0]
 
-    def _do(self, action: Action) -> bool:
+    def _do(self, action: ReconcilerAction) -> bool:
         """Carry out an action. Return False if it is not complete."""
         fence = self._require()  # the lease may have ended while the action waited for a thread
         match action:
@@ -107,6 +107,6 @@ class Executor:
             self._wake.set()
 
 
-def _key(action: Action) -> Key:
+def _key(action: ReconcilerAction) -> AttemptKey:
     named = action.spec if isinstance(action, CreateGroup | ReviseGroup | GrantNodes) else action
     return named.job_id, named.attempt

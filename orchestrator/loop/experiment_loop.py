@@ -20,47 +20,47 @@ from typing import Any, TypeVar
 
 from keepstep.reasons import Reason
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.experiments.decision import Moves, Roster, Score, Start
-from orchestrator.core.experiments.rule import decide
+from orchestrator.core.experiments.decision import ExperimentDecision, ExperimentView, MemberScore, MemberStart
+from orchestrator.core.experiments.rule import decide_experiment
 from orchestrator.core.experiments.sweep import has_result
-from orchestrator.core.experiments.trials import Cluster, Trial
-from orchestrator.core.model.entities import Chain, Event, Job, Parent
-from orchestrator.core.model.experiment_state import Status
-from orchestrator.core.model.holds import hold
+from orchestrator.core.experiments.trials import ClusterReliability, TrialResult
+from orchestrator.core.model.entities import AwaitedJob, Job, JobDependencies, JobEvent
+from orchestrator.core.model.experiment_state import MemberStatus
+from orchestrator.core.model.holds import find_hold
 from orchestrator.core.model.projects import Project
-from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.core.nodes.records import DAY
-from orchestrator.errors import Conflict, Forbidden, LeaseLost, NotFound, Refused, Unavailable
-from orchestrator.ports import Clock
+from orchestrator.errors import ForbiddenError, LeaseLost, NotFoundError, RefusedError, Unavailable, VersionConflictError
+from orchestrator.ports import WallClock
 from orchestrator.services.event_log import log_events
 from orchestrator.services.jobs.drills import DrillService
-from orchestrator.services.jobs.results.costs import Costs
-from orchestrator.services.jobs.results.measurements import Measurements
-from orchestrator.services.jobs.service import Service
-from orchestrator.services.jobs.start_from import newest_sound
+from orchestrator.services.jobs.results.costs import CostService
+from orchestrator.services.jobs.results.measurements import MeasurementReader
+from orchestrator.services.jobs.service import JobService
+from orchestrator.services.jobs.start_from import find_newest_valid
 from orchestrator.services.jobs.submission import new_job_id
-from workers.system.background import Calls, looping, start_thread
+from workers.system.background import BoundedExecutor, background_loop, start_thread
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
 BUSY_S, IDLE_S = 0.5, 1.0  # between passes
 READ_S, SLOW_S = 0.05, 30.0  # how long a pass waits for a new read, and when the set says that it waits for storage
 READERS = 8  # per set
-Key = tuple[str, str]  # the job's id, and what is read
-Decision = tuple[Job, Moves]
+ReadKey = tuple[str, str]  # the job's id, and what is read
+ExperimentUpdate = tuple[Job, ExperimentDecision]
 
 
-class _Reads:
+class _BackgroundReads:
     """The reads of one set. A result stays as long as each pass asks for it. ``problem``: why one is missing."""
 
     def __init__(self) -> None:
-        self._calls, self._reads, self._asked = Calls(READERS), dict[Key, tuple[float, futures.Future[Any]]](), set[Key]()
+        self._calls, self._reads, self._asked = BoundedExecutor(READERS), dict[ReadKey, tuple[float, futures.Future[Any]]](), set[ReadKey]()
         self.problem = ""
 
     def begin_pass(self) -> None:
         self._reads, self._asked, self.problem = {key: self._reads[key] for key in self._asked & self._reads.keys()}, set(), ""
 
-    def get(self, key: Key, read: Callable[[], T], *, once: bool = False) -> T | None:
+    def get(self, key: ReadKey, read: Callable[[], T], *, once: bool = False) -> T | None:
         """Return the result, or None until it is there. ``once``: read again next time."""
         self._asked.add(key)
         if key not in self._reads:
@@ -78,21 +78,21 @@ class _Reads:
         return call.result() if call.done() and error is None else None
 
 
-class _Conclusions:
+class _ConclusionRunner:
     """The decisions about studies whose trials have ended. Those of one user run one at a time."""
 
     def __init__(self) -> None:
-        self._calls: dict[str, tuple[object, futures.Future[Decision]]] = {}
+        self._calls: dict[str, tuple[object, futures.Future[ExperimentUpdate]]] = {}
         self._user_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
 
     def keep_only(self, job_ids: Collection[str]) -> None:
         self._calls = {job_id: call for job_id, call in self._calls.items() if job_id in job_ids}
 
-    def get(self, job: Job, inputs: object, conclude: Callable[[], Decision]) -> Decision | None:
+    def get(self, job: Job, inputs: object, conclude: Callable[[], ExperimentUpdate]) -> ExperimentUpdate | None:
         """Return the decision for ``inputs``, or None until it is there. Only new inputs start a new call, even after an error."""
         lock = self._user_locks[job.user]
 
-        def run() -> Decision:
+        def run() -> ExperimentUpdate:
             with lock:
                 return conclude()
 
@@ -108,30 +108,30 @@ class _Conclusions:
         return call.result()
 
 
-class SetLoop:
+class ExperimentLoop:
     """``fence`` returns this server's, or None unless it leads. ``wake`` starts a pass of the reconciler."""
 
     def __init__(
         self,
         store: SqlStore,
-        service: Service,
+        service: JobService,
         drills: DrillService,
-        measurements: Measurements,
-        costs: Costs,
-        clock: Clock,
+        measurements: MeasurementReader,
+        costs: CostService,
+        clock: WallClock,
         fence: Callable[[], int | None],
         wake: threading.Event,
     ) -> None:
         self._store, self._service, self._measure, self._costs = store, service, measurements, costs
         self._drills = drills
         self._clock, self._fence, self._wake = clock, fence, wake
-        self._reads: dict[str, _Reads] = {}
-        self._conclusions = _Conclusions()
+        self._reads: dict[str, _BackgroundReads] = {}
+        self._conclusions = _ConclusionRunner()
         self._stopping, self._due = threading.Event(), threading.Event()
         self.errors = 0
 
     def running(self, wait_s: float) -> AbstractContextManager[None]:
-        return looping("sets", self._run, self._stop, wait_s)
+        return background_loop("sets", self._run, self._stop, wait_s)
 
     def hurry(self) -> None:
         """Start the next pass early, because a member has ended and the next one may start."""
@@ -145,13 +145,13 @@ class SetLoop:
         """Run one pass if this server leads. Return whether any set is active. Raises Unavailable, LeaseLost."""
         fence = self._fence()
         sets = [] if fence is None else self._store.sets.open()
-        self._reads = {job.id: self._reads.get(job.id) or _Reads() for job in sets}
+        self._reads = {job.id: self._reads.get(job.id) or _BackgroundReads() for job in sets}
         self._conclusions.keep_only({job.id for job in sets})
         parents, projects = self._store.sets.parents(sets), self._store.projects.all() if sets else {}
         for job in sets:
             try:
                 self._advance(job, parents, projects, fence or 0)
-            except Conflict:
+            except VersionConflictError:
                 pass
             except (Unavailable, LeaseLost):
                 raise
@@ -174,10 +174,10 @@ class SetLoop:
             self._due.wait(max(0.0, (BUSY_S if busy else IDLE_S) - rest_s))
             self._due.clear()
 
-    def _advance(self, job: Job, parents: Mapping[str, Parent], projects: Mapping[str, Project], fence: int) -> None:
+    def _advance(self, job: Job, parents: Mapping[str, AwaitedJob], projects: Mapping[str, Project], fence: int) -> None:
         roster, now = self._observe(job), self._clock.now()
-        held = hold(job, {}, projects, now)
-        decide_set = partial(decide, job, roster, parents, held, now)
+        held = find_hold(job, {}, projects, now)
+        decide_set = partial(decide_experiment, job, roster, parents, held, now)
         inputs = (job.version, held, roster.counts, set(roster.trials), roster.problem)
         concludes = roster.trials and not roster.active
         decision = self._conclusions.get(job, inputs, decide_set) if concludes else decide_set()
@@ -185,7 +185,9 @@ class SetLoop:
             return
         decided, moves = decision
         if decided.state is JobState.SUCCEEDED and decided.results_id != job.id:  # they are about the result that people will use
-            moves.events[:0] = [_inherited(job, event, now) for event in self._store.warnings([decided.results_id])[decided.results_id]]
+            moves.events[:0] = [
+                _inherit_warning(job, event, now) for event in self._store.warnings([decided.results_id])[decided.results_id]
+            ]
         if decided != job or moves.members or moves.starts or moves.promotions or moves.cancels or moves.events:
             new = [self._member(decided, start, now) for start in moves.starts]
             self._store.sets.save(decided, moves, new, fence)
@@ -193,22 +195,22 @@ class SetLoop:
             self._wake.set()
         self._act(moves)
 
-    def _observe(self, job: Job) -> Roster:
+    def _observe(self, job: Job) -> ExperimentView:
         sets, state, reads = self._store.sets, job.set_state, self._reads[job.id]
         assert state is not None
         reads.begin_pass()
-        roster = Roster(sets.counts(job.id))  # first, so that it never shows an end that the members do not
-        if state.ending is not None or job.desired is Desired.CANCEL or job.chain.awaits:
+        roster = ExperimentView(sets.counts(job.id))  # first, so that it never shows an end that the members do not
+        if state.ending is not None or job.desired is DesiredJobState.CANCEL or job.chain.awaits:
             return roster
-        roster = replace(roster, active=sets.members(job.id, Status.ACTIVE))
+        roster = replace(roster, active=sets.members(job.id, MemberStatus.ACTIVE))
         roster = self._of_sweep(job, roster, reads) if job.spec.sweep else self._of_study(job, roster, reads)
         return replace(roster, problem=reads.problem)
 
-    def _of_sweep(self, job: Job, roster: Roster, reads: _Reads) -> Roster:
+    def _of_sweep(self, job: Job, roster: ExperimentView, reads: _BackgroundReads) -> ExperimentView:
         sweep, state, sets = job.spec.sweep, job.set_state, self._store.sets
         assert sweep is not None
         assert state is not None
-        due, scores = sets.members(job.id, Status.DUE, sweep.max_parallel), dict[int, Score]()
+        due, scores = sets.members(job.id, MemberStatus.DUE, sweep.max_parallel), dict[int, MemberScore]()
         for member, own in filter(has_result, roster.active):
             if sweep.metric and own is not None:
                 score = reads.get((own.id, str(own.stop_at)), partial(self._measure.score, own, sweep.metric.name))
@@ -216,8 +218,8 @@ class SetLoop:
         is_idle = not (roster.active or due) and state.started == state.total
         return replace(roster, due=due, scores=scores, everyone=sets.everyone(job.id) if is_idle else ())
 
-    def _of_study(self, job: Job, roster: Roster, reads: _Reads) -> Roster:
-        study, trials = job.spec.study, dict[str, Trial]()
+    def _of_study(self, job: Job, roster: ExperimentView, reads: _BackgroundReads) -> ExperimentView:
+        study, trials = job.spec.study, dict[str, TrialResult]()
         assert study is not None
         for member, own in self._store.sets.members(job.id):
             if own is not None and own.state.final:
@@ -230,34 +232,48 @@ class SetLoop:
         if roster.active:
             return replace(roster, trials=trials)
         now = self._clock.now()
-        return replace(roster, trials=trials, cluster=Cluster(*self._store.ledger.failures(now - 30 * DAY, now), self._costs.currency))
+        return replace(
+            roster, trials=trials, cluster=ClusterReliability(*self._store.ledger.failures(now - 30 * DAY, now), self._costs.currency)
+        )
 
-    def _member(self, job: Job, start: Start, now: float) -> tuple[Job, Event]:
+    def _member(self, job: Job, start: MemberStart, now: float) -> tuple[Job, JobEvent]:
         old, origin = start.follows, job.origin if start.spec.start_from or job.spec.sweep else None
         if old is not None:
-            origin = newest_sound(old, self._store.checkpoints(old.id, 200, None)[0]) or old.origin
+            origin = find_newest_valid(old, self._store.checkpoints(old.id, 200, None)[0]) or old.origin
         chosen = tuple(name for name in job.chosen if name != "name") if job.spec.sweep else ()
         made = Job(
-            new_job_id(), start.spec.name, start.spec, JobState.PENDING, str(Reason.SUBMITTED), "waiting for the scheduler", now,
-            parent=old.id if old else None, origin=origin, project=job.project, user=job.user, chain=Chain(winners=job.chain.winners),
-            member_of=job.id, stop_at=start.stop_at, chosen=chosen,
-        )  # fmt: skip
+            new_job_id(),
+            start.spec.name,
+            start.spec,
+            JobState.PENDING,
+            str(Reason.SUBMITTED),
+            "waiting for the scheduler",
+            now,
+            parent=old.id if old else None,
+            origin=origin,
+            project=job.project,
+            user=job.user,
+            chain=JobDependencies(winners=job.chain.winners),
+            member_of=job.id,
+            stop_at=start.stop_at,
+            chosen=chosen,
+        )
         where = "" if origin is None else f"; starts from the checkpoint of step {origin.step} of {origin.source}"
-        return made, Event(made.id, now, str(Reason.SUBMITTED), f"submitted by {job.kind} {job.id}{where}")
+        return made, JobEvent(made.id, now, str(Reason.SUBMITTED), f"submitted by {job.kind} {job.id}{where}")
 
-    def _act(self, moves: Moves) -> None:
+    def _act(self, moves: ExperimentDecision) -> None:
         """The next pass repeats what the job's state has overtaken."""
         service = self._service
         for job_id, desired in moves.requests.items():
-            with suppress(Refused, NotFound, Forbidden):
-                if desired is Desired.CANCEL:
+            with suppress(RefusedError, NotFoundError, ForbiddenError):
+                if desired is DesiredJobState.CANCEL:
                     service.cancel(job_id, force=True)
                 else:
-                    (service.resume if desired is Desired.RUN else service.suspend)(job_id)
+                    (service.resume if desired is DesiredJobState.RUN else service.suspend)(job_id)
         for job_id, rank in moves.kills.items():
-            with suppress(Refused, NotFound):
+            with suppress(RefusedError, NotFoundError):
                 self._drills.drill(job_id, "kill", rank)
 
 
-def _inherited(job: Job, warning: Event, now: float) -> Event:
-    return Event(job.id, now, warning.reason, f"in its best member, {warning.job_id}: {warning.message}", warning.source)
+def _inherit_warning(job: Job, warning: JobEvent, now: float) -> JobEvent:
+    return JobEvent(job.id, now, warning.reason, f"in its best member, {warning.job_id}: {warning.message}", warning.source)

@@ -10,19 +10,19 @@ import logging
 import threading
 from collections.abc import Callable
 
-from orchestrator.core.lease import BEAT_S, HOLD_S, Lease, Watch, free, watch
+from orchestrator.core.lease import BEAT_S, HOLD_S, LeaderLease, LeaseObservation, can_take_lease, observe_lease
 from orchestrator.errors import LeaseLost, Unavailable
-from orchestrator.ports import Leases
+from orchestrator.ports import LeaseStore
 from workers.system.clock import seconds_since_boot
 
 _log = logging.getLogger(__name__)
 STUCK_S = 60.0  # a server with a longer reconciler pass stops renewing, so that a working server can take over
 
 
-class Leadership:
+class LeaderElector:
     def __init__(
         self,
-        leases: Leases,
+        leases: LeaseStore,
         holder: str,
         cluster: str,
         wake: threading.Event,
@@ -34,9 +34,9 @@ class Leadership:
         database (SQLite under its lock), so the lease is free and needs no renewal."""
         self._leases, self._holder, self._cluster, self._wake = leases, holder, cluster, wake
         self._sole, self._monotonic = sole, monotonic
-        self._mine: Lease | None = None
+        self._mine: LeaderLease | None = None
         self._renewed_at = 0.0
-        self._watched: Watch | None = None
+        self._watched: LeaseObservation | None = None
         self._pass_began: float | None = None
         self._passed_at: float | None = None
         self._stopping = threading.Event()
@@ -89,8 +89,8 @@ class Leadership:
                     self._wake.set()
 
     def _take(self, now: float) -> None:
-        self._watched = watch(self._watched, self._leases.lease(), now)
-        if not (self._sole or free(self._watched, self._cluster, now)):
+        self._watched = observe_lease(self._watched, self._leases.lease(), now)
+        if not (self._sole or can_take_lease(self._watched, self._cluster, now)):
             return
         taken = self._leases.take(self._watched.lease, self._holder, self._cluster)
         if taken is not None:

@@ -15,17 +15,17 @@ from functools import partial
 from itertools import takewhile
 from typing import Any
 
-from orchestrator.core.ledger.idle_gpus import Capacity, Hours, Labels, count_gpus, extended
-from orchestrator.core.model.entities import Node, World
+from orchestrator.core.ledger.idle_gpus import CapacityByHour, GpuCapacity, LabelPairs, add_capacity_time, count_gpus
+from orchestrator.core.model.entities import ClusterView, Node
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.availability import apply_cordons
-from orchestrator.core.nodes.former_names import find_former
-from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
+from orchestrator.core.nodes.former_names import find_former_records
+from orchestrator.core.nodes.plan import NodePlan, NodePlanInput, plan_nodes
 from orchestrator.core.nodes.records import DAY, NodeRecord, PendingCheck, PendingClear
-from orchestrator.core.nodes.shared_storage import StorageProof, occasion
+from orchestrator.core.nodes.shared_storage import StorageProof, proof_trigger
 from orchestrator.errors import Unavailable
 from orchestrator.loop.usage_meter import UsageMeter
-from orchestrator.ports import Clock, Monitors, NodeStore, StorageProofs
+from orchestrator.ports import MonitorBackend, NodeStore, StorageProofs, WallClock
 from orchestrator.services.event_log import log_node_events
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
 from workers.system.background import start_thread
@@ -38,7 +38,7 @@ REPORTS_S = 0.5  # passes that follow each other faster reuse the monitors' repo
 AMENDED_S = 120.0  # an incident is read again for this long, because its blame may move to a node that turns out to be lost
 MAX_CALLS, MAX_LOAD_CHECKS = 8, 4  # at a time; long checks must leave room for those that jobs wait for
 PARTNERS = 8  # offered to a network check
-Request = PendingCheck | PendingClear
+MonitorRequest = PendingCheck | PendingClear
 
 
 class NodePass:
@@ -47,15 +47,15 @@ class NodePass:
     def __init__(
         self,
         store: NodeStore,
-        monitors: Monitors | None,
-        clock: Clock,
+        monitors: MonitorBackend | None,
+        clock: WallClock,
         wake: threading.Event,
         submit: Callable[[Callable[[], Any]], Future[Any]] = start_thread,
         proofs: StorageProofs | None = None,
     ) -> None:
         self._proofs = proofs
         self._store, self._monitors, self._clock, self._wake, self._submit = store, monitors, clock, wake, submit
-        self._calls: dict[str, tuple[Request, Future[Any]]] = {}  # by node
+        self._calls: dict[str, tuple[MonitorRequest, Future[Any]]] = {}  # by node
         self._reports: dict[str, HealthReport] = {}
         self._reports_at = 0.0
         self._incidents_seen = 0
@@ -67,20 +67,22 @@ class NodePass:
         """Of the monitors in the last pass, by node name."""
         return self._reports
 
-    def run(self, world: World, fence: int) -> World:
+    def run(self, world: ClusterView, fence: int) -> ClusterView:
         """Apply the node rules, and return ``world`` with their result. Raises Conflict, LeaseLost, Unavailable."""
         if world.nodes is None:
             return world
         records, now = self._store.records(), self._clock.now()
         busy = {place.node_id for a in world.attempts.values() if a.state is not AttemptState.ENDED for place in a.nodes}
-        renamed = {name: former[0] for name, former in find_former(records, world.nodes).items()}
+        renamed = {name: former[0] for name, former in find_former_records(records, world.nodes).items()}
         self._read_reports(records | renamed, now)
         checked, cleared = self._results(records)
         self._reports |= cleared
         incidents = self._store.blaming(self._incidents_seen, now - DAY)
         alarms, bundles = self._store.alarms(), {job.id: job.spec.bundle for job in world.jobs}
         submitters = self._store.submitters({incident.job_id for _, incident in incidents}) if incidents else {}
-        seen = NodeWorld(records, world.nodes, alarms, busy, self._reports, incidents, checked, cleared, bundles, submitters, world.jobs)
+        seen = NodePlanInput(
+            records, world.nodes, alarms, busy, self._reports, incidents, checked, cleared, bundles, submitters, world.jobs
+        )
         proofs = self._read_proofs(world.nodes, records)
         plan = plan_nodes(replace(seen, proofs=proofs), now)
         self._save(plan, fence)
@@ -107,7 +109,7 @@ class NodePass:
     def _read_proofs(self, nodes: Sequence[Node], records: Mapping[str, NodeRecord]) -> dict[str, StorageProof]:
         if self._proofs is None:
             return {}
-        return self._proofs.proofs(nodes, {node.id: occasion(records.get(node.name), self._reports.get(node.name)) for node in nodes})
+        return self._proofs.proofs(nodes, {node.id: proof_trigger(records.get(node.name), self._reports.get(node.name)) for node in nodes})
 
     def _results(self, records: Mapping[str, NodeRecord]) -> tuple[dict[str, tuple[CheckResult, ...]], dict[str, HealthReport]]:
         """Return the results of pending checks and clears. Each is kept until a saved record no longer waits for it."""
@@ -151,7 +153,7 @@ class NodePass:
         if future.exception() is None:  # a call that fails at once must not make the loop spin
             self._wake.set()
 
-    def _call(self, name: str, request: Request, partners: Sequence[str]) -> HealthReport | tuple[CheckResult, ...]:
+    def _call(self, name: str, request: MonitorRequest, partners: Sequence[str]) -> HealthReport | tuple[CheckResult, ...]:
         if self._monitors is None:
             raise Unavailable("the node has no monitor")
         if isinstance(request, PendingClear):
@@ -162,7 +164,7 @@ class NodePass:
         return results
 
 
-def _is_load(request: Request) -> bool:
+def _is_load(request: MonitorRequest) -> bool:
     return isinstance(request, PendingCheck) and request.level is CheckLevel.LOAD
 
 
@@ -175,17 +177,17 @@ class CapacityMeter:
     def __init__(self, store: NodeStore) -> None:
         self._store = store
         self._fence: int | None = None
-        self._gpus: dict[Labels, Capacity] = {}
-        self._unsaved: Hours = {}
+        self._gpus: dict[LabelPairs, GpuCapacity] = {}
+        self._unsaved: CapacityByHour = {}
         self._looked_at = self._saved_at = 0.0
 
-    def look(self, world: World, fence: int, now: float) -> None:
+    def look(self, world: ClusterView, fence: int, now: float) -> None:
         """Raises LeaseLost, Unavailable."""
         if fence != self._fence:  # another server may have recorded the time since the last look
             self._fence, self._gpus, self._saved_at = fence, {}, now
         elif abs(now - self._looked_at) < LOOK_S:
             return
-        self._unsaved = extended(self._unsaved, self._gpus, self._looked_at, now)
+        self._unsaved = add_capacity_time(self._unsaved, self._gpus, self._looked_at, now)
         self._gpus, self._looked_at = count_gpus(world.nodes or (), world.attempts.values()), now
         if self._unsaved and abs(now - self._saved_at) >= SAVE_S:
             hours, self._unsaved, self._saved_at = self._unsaved, {}, now  # no second try: a write that failed may have been committed

@@ -15,25 +15,25 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
-from orchestrator.core.actions import JobStep, Plan
-from orchestrator.core.lifecycle.group_spec import Roots
+from orchestrator.core.actions import JobUpdate, ReconcilePlan
+from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.lifecycle.report_validation import refuse_report
-from orchestrator.core.model.entities import Job, World
+from orchestrator.core.model.entities import ClusterView, Job
 from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.core.model.workloads import Rules
+from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.nodes.availability import apply_cordons
 from orchestrator.core.placement.unchanged_jobs import RestingJobs
-from orchestrator.core.plan import plan
-from orchestrator.core.scheduling.demand import Demand
-from orchestrator.errors import Conflict, LeaseLost, Unavailable
+from orchestrator.core.plan import plan_jobs
+from orchestrator.core.scheduling.demand import ClusterDemand
+from orchestrator.errors import LeaseLost, Unavailable, VersionConflictError
 from orchestrator.loop.cost_pass import CostPass
-from orchestrator.loop.executor import Executor, Submit, WithUser
-from orchestrator.loop.leadership import Leadership
+from orchestrator.loop.executor import ActionExecutor, TaskSubmitter, UserAssigner
+from orchestrator.loop.leadership import LeaderElector
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.warm_up_pass import WarmUpPass
-from orchestrator.ports import Clock, Groups, Nodes, Store
+from orchestrator.ports import GroupBackend, JobStore, NodeBackend, WallClock
 from orchestrator.services.event_log import log_events
-from orchestrator.services.observer import Observer
+from orchestrator.services.observer import ClusterObserver
 from orchestrator.services.secrets import JobSecrets
 
 _log = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ THREADS = 16  # for actions; half of the parallel calls to Ray, so that observin
 
 
 @dataclass(frozen=True)
-class Work:
+class ReconcilerStats:
     """Statistics of a reconciler since its start. ``refused``: passes that failed because the database did not respond. ``leads``: it holds
     the lease now. ``leases_lost``: how often another server took over."""
 
@@ -71,22 +71,22 @@ class Reconciler:
 
     def __init__(
         self,
-        store: Store,
-        groups: Groups,
-        nodes: Nodes,
-        clock: Clock,
-        roots: Roots,
+        store: JobStore,
+        groups: GroupBackend,
+        nodes: NodeBackend,
+        clock: WallClock,
+        roots: StorageLayout,
         wake: threading.Event,
-        lease: Leadership,
+        lease: LeaderElector,
         secrets: JobSecrets,
         settle: Callable[[str], None],
-        submit: Submit | None = None,
+        submit: TaskSubmitter | None = None,
         *,
         ranks_may_outlive_ray: bool = False,
         monotonic: Callable[[], float] = time.monotonic,
         node_pass: NodePass | None = None,
-        rules: Rules | None = None,
-        with_user: WithUser = lambda spec: spec,
+        rules: SchedulerConfig | None = None,
+        with_user: UserAssigner = lambda spec: spec,
         cost_pass: CostPass | None = None,
         warm_up_pass: WarmUpPass | None = None,
         member_ended: Callable[[], None] = lambda: None,
@@ -94,19 +94,19 @@ class Reconciler:
         """``settle``, ``submit``, ``with_user``: see Executor. ``ranks_may_outlive_ray``: see Observer. ``node_pass``: None: no rules."""
         self._store, self._clock, self._roots, self._wake, self._lease = store, clock, roots, wake, lease
         self._pool = ThreadPoolExecutor(THREADS, "keepstep-do")
-        self._observer = Observer(
+        self._observer = ClusterObserver(
             store,
             groups,
             nodes,
             secrets,
-            rules or Rules(),
+            rules or SchedulerConfig(),
             clock,
             roots.folder_of,
             ranks_may_outlive_ray=ranks_may_outlive_ray,
             monotonic=monotonic,
         )
-        self._executor = Executor(groups, lease.require, submit or self._pool.submit, wake, secrets, settle, with_user)
-        self._node_pass, self._autoscaling = node_pass, Autoscaling(nodes, self._pool.submit)
+        self._executor = ActionExecutor(groups, lease.require, submit or self._pool.submit, wake, secrets, settle, with_user)
+        self._node_pass, self._autoscaling = node_pass, DemandReporter(nodes, self._pool.submit)
         self._cost_pass = cost_pass
         self._resting = RestingJobs()
         self._warm_up_pass = warm_up_pass
@@ -124,9 +124,9 @@ class Reconciler:
         return self._errors + self._executor.errors
 
     @property
-    def work(self) -> Work:
+    def work(self) -> ReconcilerStats:
         leads = self._lease.fence is not None
-        return Work(self._passes, self._seconds, self._refused, self.errors, self.last_pass_at, leads, self._lease.lost)
+        return ReconcilerStats(self._passes, self._seconds, self._refused, self.errors, self.last_pass_at, leads, self._lease.lost)
 
     def start(self) -> None:
         """Run passes in a thread until ``stop``."""
@@ -168,7 +168,7 @@ class Reconciler:
             world = replace(world, warm_nodes=self._warm_up_pass.warm_nodes)
         now = self._clock.now()
         world = self._judge_costs(world, fence, now)
-        decided = plan(world, now, self._roots, resting=self._resting)
+        decided = plan_jobs(world, now, self._roots, resting=self._resting)
         self._failed = decided.broken.keys() - self._failed
         for job_id, error in decided.broken.items():
             self._errors += 1
@@ -180,23 +180,23 @@ class Reconciler:
             self._autoscaling.ask_for(decided.demand, now)
         self._warm_free_nodes(world, now)
         before = {job.id: job for job in world.jobs}
-        if conflicts or any(_moved(step, before[step.job.id], world) for step in done):
+        if conflicts or any(_has_state_changed(step, before[step.job.id], world) for step in done):
             return SOON_S
         return min(_pause(decided, world, now), IDLE_S if self._node_pass is None else NODES_S)
 
-    def _without_failed_reports(self, world: World) -> World:
+    def _without_failed_reports(self, world: ClusterView) -> ClusterView:
         """Decide without the report that may have caused a failure, so that no report can block a cancel, a limit or the bill."""
         problem = "the server could not process it, and its log says why"
         refused = {key: refuse_report(view, problem) for key, view in world.groups.items() if key[0] in self._failed}
         return replace(world, groups=world.groups | refused)
 
-    def _judge_nodes(self, world: World, fence: int) -> World:
+    def _judge_nodes(self, world: ClusterView, fence: int) -> ClusterView:
         """Apply the node rules. If they fail, jobs go on with the wishes that are saved."""
         if self._node_pass is None:
             return world
         try:
             return self._node_pass.run(world, fence)
-        except Conflict:
+        except VersionConflictError:
             self._wake.set()
         except (Unavailable, LeaseLost):
             raise
@@ -205,7 +205,7 @@ class Reconciler:
             _log.exception("KeepStep cannot decide about the nodes and leaves them as they are")
         return apply_cordons(world, self._store.nodes.records(), self._clock.now())
 
-    def _judge_costs(self, world: World, fence: int, now: float) -> World:
+    def _judge_costs(self, world: ClusterView, fence: int, now: float) -> ClusterView:
         """Check the cost limits. If that fails, jobs go on with the limits as they are saved."""
         try:
             return world if self._cost_pass is None else self._cost_pass.run(world, fence, now)
@@ -216,7 +216,7 @@ class Reconciler:
             _log.exception("KeepStep cannot check the cost limits")
             return world
 
-    def _warm_free_nodes(self, world: World, now: float) -> None:
+    def _warm_free_nodes(self, world: ClusterView, now: float) -> None:
         try:
             if self._warm_up_pass is not None:
                 self._warm_up_pass.run(world, self._node_pass.reports if self._node_pass else {}, now)
@@ -224,7 +224,7 @@ class Reconciler:
             self._errors += 1
             _log.exception("KeepStep cannot warm free nodes, so they may take over more slowly")
 
-    def _save(self, decided: Plan, fence: int) -> tuple[list[JobStep], int]:
+    def _save(self, decided: ReconcilePlan, fence: int) -> tuple[list[JobUpdate], int]:
         """Save the decisions. Return those whose actions may start, and the number of conflicts."""
         done, conflicts = [], 0
         for step in decided.steps:
@@ -235,7 +235,7 @@ class Reconciler:
                     if step.job.member_of and step.job.state.final:
                         self._member_ended()
                 done.append(step)
-            except Conflict:
+            except VersionConflictError:
                 conflicts += 1
             except (Unavailable, LeaseLost):
                 raise
@@ -267,7 +267,7 @@ class Reconciler:
             self._wake.wait(pause)
 
 
-def _moved(step: JobStep, before: Job, world: World) -> bool:
+def _has_state_changed(step: JobUpdate, before: Job, world: ClusterView) -> bool:
     """Return whether a state changed, so that the next pass should follow at once."""
     if not step.changed:
         return False
@@ -275,7 +275,7 @@ def _moved(step: JobStep, before: Job, world: World) -> bool:
     return before.state is not step.job.state or (step.attempt is not None and (old is None or old.state is not step.attempt.state))
 
 
-def _pause(decided: Plan, world: World, now: float) -> float:
+def _pause(decided: ReconcilePlan, world: ClusterView, now: float) -> float:
     live = [step for step in decided.steps if step.attempt is not None and step.attempt.state is not AttemptState.ENDED]
     settled = all(step.job.state is JobState.RUNNING and step.attempt and step.attempt.state is AttemptState.ACTIVE for step in live)
     pause = IDLE_S if not live else SETTLED_S if settled else UNSETTLED_S
@@ -284,22 +284,22 @@ def _pause(decided: Plan, world: World, now: float) -> float:
     return pause if decided.look_again_at is None else max(SOON_S, min(pause, decided.look_again_at - now))
 
 
-class Autoscaling:
+class DemandReporter:
     """Passes the demand of waiting jobs on to the autoscaler, without blocking the loop."""
 
-    def __init__(self, nodes: Nodes, submit: Submit) -> None:
+    def __init__(self, nodes: NodeBackend, submit: TaskSubmitter) -> None:
         self._nodes, self._submit = nodes, submit
-        self._known: Demand | None = None  # None: an earlier server may have left a request
+        self._known: ClusterDemand | None = None  # None: an earlier server may have left a request
         self._asked_at = 0.0
         self._call: Future[bool] | None = None
 
-    def ask_for(self, demand: Demand, now: float) -> None:
+    def ask_for(self, demand: ClusterDemand, now: float) -> None:
         waited_s = abs(now - self._asked_at)
         is_due = waited_s >= EVERY_S and (demand != self._known or (bool(demand) and waited_s >= REPEAT_S))
         if is_due and (self._call is None or self._call.done()):
             self._asked_at, self._call = now, self._submit(lambda: self._send(demand))
 
-    def _send(self, demand: Demand) -> bool:
+    def _send(self, demand: ClusterDemand) -> bool:
         self._known = None
         try:
             self._nodes.ask_for(demand)

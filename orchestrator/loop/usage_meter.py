@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from orchestrator.core.insights.gpu_use import SAMPLE_S, HeldGpu, assign_jobs, find_idle, track_unused
-from orchestrator.core.model.entities import IdleGpus, World
+from orchestrator.core.insights.gpu_use import SAMPLE_S, HeldGpu, assign_jobs, find_idle_gpus, track_unused_gpus
+from orchestrator.core.model.entities import ClusterView, IdleGpus
 from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.ports import NodeStore
 from workers.contract.health import HealthReport, Usage
@@ -26,7 +26,7 @@ class UsageMeter:
         self._looked_at = 0.0
 
     def look(
-        self, world: World, records: Mapping[str, NodeRecord], reports: Mapping[str, HealthReport], fence: int, now: float
+        self, world: ClusterView, records: Mapping[str, NodeRecord], reports: Mapping[str, HealthReport], fence: int, now: float
     ) -> dict[str, IdleGpus]:
         """Return the idle GPUs by job id. ``records`` and ``reports`` are by node name. Raises LeaseLost, Unavailable."""
         if abs(now - self._looked_at) > STALE_S:
@@ -39,8 +39,8 @@ class UsageMeter:
         reporting = [(record, reports[name]) for name, record in records.items() if record.reachable and name in reports]
         parts = {record.name: report.parts or ((record.seen.id, report),) for record, report in reporting}
         usage = assign_jobs({node_id: _current_usage(report, now) for each in parts.values() for node_id, report in each}, world)
-        self._unused_since = track_unused(self._unused_since, usage, world, now)
-        self._idle = find_idle(self._unused_since, now)
+        self._unused_since = track_unused_gpus(self._unused_since, usage, world, now)
+        self._idle = find_idle_gpus(self._unused_since, now)
         if usage and is_sample_due:
             samples = {name: merge_usage([usage[node_id] for node_id, _ in each]) for name, each in parts.items()}
             self._store.save_usage(samples, fence, now)

@@ -13,20 +13,20 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from orchestrator.core.lifecycle.group_spec import Roots, group_spec
-from orchestrator.core.model.entities import Attempt, Job, Node, World
+from orchestrator.core.lifecycle.group_spec import StorageLayout, build_group_spec
+from orchestrator.core.model.entities import Attempt, ClusterView, Job, Node
 from orchestrator.core.placement.warm_ups import (
-    Site,
-    WarmUp,
-    Workload,
+    WarmUpKey,
+    WarmUpSite,
+    WarmUpState,
     choose_warm_ups,
     find_free_nodes,
     find_jobs,
     list_requests,
-    workload_of,
+    warm_up_key,
 )
-from orchestrator.loop.executor import WithUser
-from orchestrator.ports import WarmUps
+from orchestrator.loop.executor import UserAssigner
+from orchestrator.ports import WarmUpBackend
 from orchestrator.services.secrets import JobSecrets
 from workers.contract.health import HealthReport
 from workers.contract.messages import NodePlace
@@ -43,31 +43,31 @@ class WarmUpPass:
 
     def __init__(
         self,
-        warm_ups: WarmUps,
+        warm_ups: WarmUpBackend,
         frameworks: Collection[str],
-        roots: Roots,
+        roots: StorageLayout,
         secrets: JobSecrets,
-        with_user: WithUser,
+        with_user: UserAssigner,
         submit: Callable[[Callable[[], Any]], Future[Any]] = start_thread,
     ) -> None:
         self._warm_ups, self._frameworks, self._roots = warm_ups, frameworks, roots
         self._secrets, self._with_user, self._submit = secrets, with_user, submit
-        self._known: dict[Site, WarmUp] = {}
-        self._calls: dict[Site, Future[bool]] = {}
+        self._known: dict[WarmUpSite, WarmUpState] = {}
+        self._calls: dict[WarmUpSite, Future[bool]] = {}
         self._launchers: dict[str, int] = {}  # by node id: how many were ready at the last look
         self._was_free: Collection[str] = ()
         self._judged: object = None  # what the rule saw last
         self._looked_at = -math.inf
         self.warm_nodes: dict[str, list[str]] = {}
 
-    def run(self, world: World, reports: Mapping[str, HealthReport], now: float) -> None:
+    def run(self, world: ClusterView, reports: Mapping[str, HealthReport], now: float) -> None:
         """Start and end warm-ups. ``reports``: of the monitors, by node name. Waits for no node."""
         if world.nodes is None or (not self._calls and abs(now - self._looked_at) < max(LOOK_S, len(world.nodes) / NODES_PER_S)):
             return
         self._looked_at = now
         free = find_free_nodes(world)
         jobs = find_jobs(world, self._frameworks, now) if free or self._calls else []
-        workloads = {job.id: workload_of(job) for job in jobs}
+        workloads = {job.id: warm_up_key(job) for job in jobs}
         self._notice_lost_launchers(free, reports, now)
         self._collect(now)
         self._drop_unwanted(world, free, workloads)
@@ -76,7 +76,7 @@ class WarmUpPass:
         settled = [node for node in free.values() if node.id in self._was_free and node.id not in world.in_check]
         self._was_free = free.keys()
         self._start(world, jobs, settled, now)
-        nodes_of: dict[Workload, list[str]] = {}
+        nodes_of: dict[WarmUpKey, list[str]] = {}
         for site, warm_up in self._known.items():
             if warm_up.is_warm:
                 nodes_of.setdefault(site.workload, []).append(site.node_id)
@@ -96,7 +96,7 @@ class WarmUpPass:
             warm_up = self._known[site]
             self._known[site] = warm_up.succeed(now) if self._calls.pop(site).result() else warm_up.fail(now)
 
-    def _drop_unwanted(self, world: World, free: Collection[str], workloads: Mapping[str, Workload]) -> None:
+    def _drop_unwanted(self, world: ClusterView, free: Collection[str], workloads: Mapping[str, WarmUpKey]) -> None:
         """Forget nodes that were taken and jobs that have ended. A warm-up goes on if its own job arrives, which needs the same work."""
         wanted = set(workloads.values())
         for site in [site for site in self._known if site.node_id not in free or site.workload not in wanted]:
@@ -106,14 +106,14 @@ class WarmUpPass:
             elif not any(place.node_id == site.node_id for attempt in own for place in attempt.nodes):
                 self._submit(partial(self._warm_ups.end_warm_up, site.node_id))
 
-    def _give_way_to_checks(self, world: World, now: float) -> None:
+    def _give_way_to_checks(self, world: ClusterView, now: float) -> None:
         """A check that fails on a node without jobs counts as proof of a fault, so no build may disturb it."""
         for site in self._calls:
             if site.node_id in world.in_check:
                 self._known[site] = self._known[site].interrupt(now)
                 self._submit(partial(self._warm_ups.end_warm_up, site.node_id))
 
-    def _start(self, world: World, jobs: list[Job], nodes: list[Node], now: float) -> None:
+    def _start(self, world: ClusterView, jobs: list[Job], nodes: list[Node], now: float) -> None:
         requests = list_requests(jobs, world)
         due = [site for site, warm_up in self._known.items() if warm_up.due_at <= now]
         seen = requests, nodes, due, dict(self._known)
@@ -124,7 +124,7 @@ class WarmUpPass:
         for site, job_id in choose_warm_ups(requests, nodes, self._known, now).items():
             attempt = replace(world.attempts[job_id], nodes=(NodePlace(0, site.node_id, names[site.node_id]),))
             self._calls[site] = self._submit(partial(self._warm_up, by_id[job_id], attempt))
-            self._known[site] = self._known.get(site, WarmUp()).start(now)
+            self._known[site] = self._known.get(site, WarmUpState()).start(now)
             self._judged = None
 
     def _warm_up(self, job: Job, attempt: Attempt) -> bool:
@@ -132,7 +132,7 @@ class WarmUpPass:
         try:
             # Only a build needs the values.
             secrets = self._secrets.of(job.id, names) if job.spec.runtime else Secrets(dict.fromkeys(names, ""))
-            problem = self._warm_ups.warm_up(self._with_user(group_spec(job, attempt, self._roots)), secrets)
+            problem = self._warm_ups.warm_up(self._with_user(build_group_spec(job, attempt, self._roots)), secrets)
         except Exception as error:
             problem = f"{type(error).__name__}: {error}"
         if problem is None:

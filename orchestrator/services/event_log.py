@@ -6,20 +6,20 @@ import logging
 from collections.abc import Iterable
 
 from keepstep.reasons import mark_source
-from orchestrator.core.model.entities import Event
-from orchestrator.core.nodes.records import NodeEvent
+from orchestrator.core.model.entities import JobEvent
+from orchestrator.core.nodes.records import NodeEventRecord
 
 _log = logging.getLogger(__name__)
 
 
-def log_events(*events: Event) -> None:
+def log_events(*events: JobEvent) -> None:
     """Log events. Call this after they are saved."""
     for event in events:
         about = {"job": event.job_id, "attempt": event.attempt, "generation": event.generation, "rank": event.rank, "reason": event.reason}
         _log.info("%s", mark_source(event.message, event.source), extra=about)
 
 
-def log_node_events(events: Iterable[NodeEvent]) -> None:
+def log_node_events(events: Iterable[NodeEventRecord]) -> None:
     """Log events. Call this after they are saved."""
     for event in events:
         _log.info(

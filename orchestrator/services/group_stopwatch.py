@@ -11,16 +11,16 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from orchestrator.core.model.entities import Attempt, GroupView, Presence
+from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView
 from orchestrator.core.model.states import AttemptState
 
-Key = tuple[str, int]
+AttemptKey = tuple[str, int]
 LONGEST_S = 10.0  # the most that counts between two observations; if more time passed, this server was suspended
 BREAK_S = 30.0  # a longer time between two observations is a break in watching
 
 
 @dataclass(frozen=True)
-class _Seen:
+class _GroupTimes:
     at: float
     state: AttemptState
     in_state_s: float = 0.0
@@ -29,37 +29,39 @@ class _Seen:
     unknown: bool = False
 
 
-class Stopwatch:
+class GroupStopwatch:
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._monotonic = monotonic
-        self._seen: dict[Key, _Seen] = {}
+        self._seen: dict[AttemptKey, _GroupTimes] = {}
         self._fence: int | None = None
 
-    def time(self, views: Mapping[Key, GroupView], attempts: Mapping[str, Attempt], fence: int | None) -> dict[Key, GroupView]:
+    def time(
+        self, views: Mapping[AttemptKey, GroupView], attempts: Mapping[str, Attempt], fence: int | None
+    ) -> dict[AttemptKey, GroupView]:
         """Return the views of a new look with their durations. A new ``fence`` resets them, because another server may have led."""
         now = self._monotonic()
         before = self._seen if fence == self._fence else {}
-        seen = {key: _next(before.get(key), view, attempts[key[0]].state, now) for key, view in views.items()}
+        seen = {key: _advance_times(before.get(key), view, attempts[key[0]].state, now) for key, view in views.items()}
         self._seen, self._fence = seen, fence  # at once, for several may look at a time
-        return {key: _timed(view, seen[key]) for key, view in views.items()}
+        return {key: _with_times(view, seen[key]) for key, view in views.items()}
 
 
-def _timed(view: GroupView, seen: _Seen) -> GroupView:
+def _with_times(view: GroupView, seen: _GroupTimes) -> GroupView:
     absence = view.absence
     if absence is not None and seen.absent_s is not None:
         absence = replace(absence, for_s=seen.absent_s)
     return replace(view, in_state_s=seen.in_state_s, absence=absence, watched_s=seen.watched_s)
 
 
-def _next(last: _Seen | None, view: GroupView, state: AttemptState, now: float) -> _Seen:
-    absent, unknown = view.presence is Presence.ABSENT, view.presence is Presence.UNKNOWN
+def _advance_times(last: _GroupTimes | None, view: GroupView, state: AttemptState, now: float) -> _GroupTimes:
+    absent, unknown = view.presence is GroupPresence.ABSENT, view.presence is GroupPresence.UNKNOWN
     if last is None:
-        return _Seen(now, state, absent_s=0.0 if absent else None, unknown=unknown)
+        return _GroupTimes(now, state, absent_s=0.0 if absent else None, unknown=unknown)
     passed_s = min(now - last.at, LONGEST_S)
-    in_state_s = last.in_state_s + (passed_s if view.presence is not Presence.UNKNOWN else 0.0) if state is last.state else 0.0
+    in_state_s = last.in_state_s + (passed_s if view.presence is not GroupPresence.UNKNOWN else 0.0) if state is last.state else 0.0
     absent_s = None if not absent else 0.0 if last.absent_s is None else last.absent_s + passed_s
     watched_s = 0.0 if last.unknown or now - last.at > BREAK_S else last.watched_s + now - last.at
-    return _Seen(now, state, in_state_s, absent_s, watched_s, unknown)
+    return _GroupTimes(now, state, in_state_s, absent_s, watched_s, unknown)
 
 
 class RemoteClock:

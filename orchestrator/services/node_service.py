@@ -14,14 +14,14 @@ from dataclasses import dataclass, replace
 from orchestrator.core.insights.gpu_use import GpuSample
 from orchestrator.core.model.entities import Node, Wish
 from orchestrator.core.nodes import operator_requests
-from orchestrator.core.nodes.advice import Advice, advise, raised_alarms
-from orchestrator.core.nodes.former_names import find_former
-from orchestrator.core.nodes.observation import forgotten, observe
+from orchestrator.core.nodes.advice import NodeAdvice, explain_node, raised_alarms
+from orchestrator.core.nodes.former_names import find_former_records
+from orchestrator.core.nodes.observation import is_forgotten, observe_nodes
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import Alarms, NodeChange, NodeEvent, NodeReason, NodeRecord
-from orchestrator.errors import Conflict, NotFound, Unavailable
-from orchestrator.ports import Clock, Nodes, NodeStore
-from orchestrator.principal import OnBehalf
+from orchestrator.core.nodes.records import ClusterAlarms, NodeChange, NodeEventRecord, NodeReason, NodeRecord
+from orchestrator.errors import NotFoundError, Unavailable, VersionConflictError
+from orchestrator.ports import NodeBackend, NodeStore, WallClock
+from orchestrator.principal import ScopedService
 from orchestrator.services.event_log import log_node_events
 from workers.contract.health import Usage
 
@@ -34,14 +34,14 @@ class NodeView:
 
     record: NodeRecord
     jobs: Sequence[str]
-    advice: Advice
+    advice: NodeAdvice
     stale: bool
 
 
-class NodeService(OnBehalf):
+class NodeService(ScopedService):
     """``wake`` starts the next reconciler pass. ``ref`` is a node's name, its Ray id, or at least 12 characters of that id."""
 
-    def __init__(self, store: NodeStore, nodes: Nodes, clock: Clock, wake: threading.Event) -> None:
+    def __init__(self, store: NodeStore, nodes: NodeBackend, clock: WallClock, wake: threading.Event) -> None:
         self._store, self._nodes, self._clock, self._wake = store, nodes, clock, wake
 
     def nodes(self) -> list[NodeView]:
@@ -76,7 +76,7 @@ class NodeService(OnBehalf):
         alarms, by_id, now, views = self._store.alarms(), self._store.jobs(), self._clock.now(), []
         for record in records:
             jobs = sorted({job for node_id in record.ids for job in by_id.get(node_id, ())})
-            views.append(NodeView(record, jobs, advise(record, bool(jobs), alarms, now), stale))
+            views.append(NodeView(record, jobs, explain_node(record, bool(jobs), alarms, now), stale))
         return views
 
     def usage(self, views: Sequence[NodeView]) -> dict[str, Usage]:
@@ -87,11 +87,11 @@ class NodeService(OnBehalf):
         """Return the samples of a node's GPUs, oldest first."""
         return self._store.gpu_history(name)
 
-    def history(self, name: str | None, limit: int) -> list[NodeEvent]:
+    def history(self, name: str | None, limit: int) -> list[NodeEventRecord]:
         """Return the newest events of a node, or (None) of the cluster, oldest first."""
         return self._store.history(name, limit)
 
-    def alarms(self) -> Alarms:
+    def alarms(self) -> ClusterAlarms:
         return self._store.alarms()
 
     def raised_alarms(self) -> list[tuple[str, str, float]]:
@@ -101,25 +101,25 @@ class NodeService(OnBehalf):
     def cordon(self, ref: str, reason: str, wish: Wish = Wish.CORDONED, deadline_s: float | None = None) -> NodeView:
         """``deadline_s``: in how many seconds the machine goes away."""
         deadline = None if deadline_s is None else self._clock.now() + deadline_s
-        view = self._change(ref, lambda change, _: operator_requests.cordon(change, reason, wish, deadline))
+        view = self._change(ref, lambda change, _: operator_requests.cordon_node(change, reason, wish, deadline))
         if deadline_s is not None:
             self.principal.audit(detail=f"with a deadline in {deadline_s:g} s")
         return view
 
     def uncordon(self, ref: str, reason: str, force: bool = False) -> NodeView:
-        return self._change(ref, lambda change, _: operator_requests.uncordon(change, reason, force))
+        return self._change(ref, lambda change, _: operator_requests.uncordon_node(change, reason, force))
 
     def check(self, ref: str, reason: str) -> NodeView:
-        return self._change(ref, lambda change, busy: operator_requests.check(change, reason, busy))
+        return self._change(ref, lambda change, busy: operator_requests.request_check(change, reason, busy))
 
     def clear(self, ref: str, reason: str, condition: str | None = None) -> NodeView:
-        return self._change(ref, lambda change, _: operator_requests.clear(change, reason, condition))
+        return self._change(ref, lambda change, _: operator_requests.request_clear(change, reason, condition))
 
     def reset_breaker(self, reason: str) -> None:
         """Let KeepStep cordon nodes again. Does nothing unless the breaker has tripped."""
         since, now = self._store.alarms().breaker_since, self._clock.now()
         if since is not None:
-            event = NodeEvent(None, now, NodeReason.BREAKER_RESET, reason, self.principal.actor)
+            event = NodeEventRecord(None, now, NodeReason.BREAKER_RESET, reason, self.principal.actor)
             self._save(NodePlan(alarms={"breaker_since": None, "breaker_reset_at": since}, events=[event]))
             self._wake.set()
 
@@ -131,10 +131,10 @@ class NodeService(OnBehalf):
             view = self.explain([_find(self._records(listed), ref)])[0]
             # Start from the stored record: only the reconciler saves observations, with their events.
             change = NodeChange(stored.get(view.record.name, view.record), self._clock.now(), self.principal.actor)
-            change.former = find_former(stored, listed or ()).get(view.record.name, ())
+            change.former = find_former_records(stored, listed or ()).get(view.record.name, ())
             self.principal.audit(target=view.record.name)
             verb(change, bool(view.jobs))
-            with suppress(Conflict):
+            with suppress(VersionConflictError):
                 if change.changed:
                     self._save(NodePlan([change]))
                 view = self._view(listed, ref)
@@ -162,12 +162,12 @@ class NodeService(OnBehalf):
     def _records(self, listed: Sequence[Node] | None) -> list[NodeRecord]:
         records, now = self._store.records(), self._clock.now()
         if listed is not None:
-            records = {name: change.record for name, change in observe(records, listed, now).items()}
-        return sorted(records.values(), key=lambda record: _natural(record.name))
+            records = {name: change.record for name, change in observe_nodes(records, listed, now).items()}
+        return sorted(records.values(), key=lambda record: _natural_sort_key(record.name))
 
 
 def _is_listed(record: NodeRecord, now: float) -> bool:
-    return not record.seen.is_server and not forgotten(record, now)
+    return not record.seen.is_server and not is_forgotten(record, now)
 
 
 def _of_worker(view: NodeView, worker: Node) -> NodeView:
@@ -175,7 +175,7 @@ def _of_worker(view: NodeView, worker: Node) -> NodeView:
     return view if worker is view.record.seen else replace(view, record=replace(view.record, seen=worker))
 
 
-def _natural(name: str) -> str:
+def _natural_sort_key(name: str) -> str:
     """Return a sort key that puts node-2 before node-10."""
     return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name)
 
@@ -187,5 +187,5 @@ def _find(records: Sequence[NodeRecord], ref: str) -> NodeRecord:
     if not found and len(at_address) == 1:
         return at_address[0]
     if not found:
-        raise NotFound("node_not_found", f"no node has the id or name {ref!r}; `keepstep node list` lists them")
+        raise NotFoundError("node_not_found", f"no node has the id or name {ref!r}; `keepstep node list` lists them")
     return found[0]

@@ -10,43 +10,45 @@ from contextlib import suppress
 from dataclasses import replace
 
 from orchestrator.core.lifecycle.report_validation import validate_views
-from orchestrator.core.model.absence import Absence, Missing
-from orchestrator.core.model.entities import Attempt, GroupView, Job, Node, NodeState, Presence, World
+from orchestrator.core.model.absence import AbsenceKind, GroupAbsence
+from orchestrator.core.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job, Node, NodeState
 from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.core.model.workloads import Rules
+from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.errors import ClusterGone, Unavailable
-from orchestrator.ports import Clock, Groups, Nodes, Store
-from orchestrator.services.group_stopwatch import Key, Stopwatch
+from orchestrator.ports import GroupBackend, JobStore, NodeBackend, WallClock
+from orchestrator.services.group_stopwatch import AttemptKey, GroupStopwatch
 from orchestrator.services.secrets import JobSecrets
 from workers.contract.messages import GroupReport
 from workers.storage.outcome import read_last_report
-from workers.system.background import Calls
+from workers.system.background import BoundedExecutor
 
 _log = logging.getLogger(__name__)
 
 
-class Observer:
+class ClusterObserver:
     """``ranks_may_outlive_ray``: ranks may keep running after their Ray cluster ended or their node lost the connection to it."""
 
     def __init__(
         self,
-        store: Store,
-        groups: Groups,
-        nodes: Nodes,
+        store: JobStore,
+        groups: GroupBackend,
+        nodes: NodeBackend,
         secrets: JobSecrets,
-        rules: Rules,
-        clock: Clock,
+        rules: SchedulerConfig,
+        clock: WallClock,
         folder_of: Callable[[Job], str],
         *,
         ranks_may_outlive_ray: bool = False,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._ranks_may_outlive_ray, self._stopwatch = ranks_may_outlive_ray, Stopwatch(monotonic)
+        self._ranks_may_outlive_ray, self._stopwatch = ranks_may_outlive_ray, GroupStopwatch(monotonic)
         self._store, self._groups, self._nodes, self._secrets, self._rules = store, groups, nodes, secrets, rules
         self._clock, self._folder_of = clock, folder_of
         self._last_reports = LastReports()
 
-    def world(self, fence: int | None, removed: frozenset[Key] = frozenset(), problems: dict[Key, str] | None = None) -> World:
+    def world(
+        self, fence: int | None, removed: frozenset[AttemptKey] = frozenset(), problems: dict[AttemptKey, str] | None = None
+    ) -> ClusterView:
         """Return the current state. ``fence``: this server's if it leads, None to only read.
 
         ``removed``: groups whose removal is complete. ``problems``: why the removal of others failed. Raises Unavailable if the database
@@ -61,10 +63,10 @@ class Observer:
         views |= self._find_last_reports(views, jobs, attempts)
         views = validate_views(views, jobs, attempts, self._folder_of, self._clock.now())
         views = self._stopwatch.time(views, attempts, fence)
-        orphaned_groups = frozenset[Key]() if nodes is None else self._orphaned_groups({job.id: job for job in jobs}, attempts)
+        orphaned_groups = frozenset[AttemptKey]() if nodes is None else self._orphaned_groups({job.id: job for job in jobs}, attempts)
         sets = {one.id: one for one in self._store.sets.open()}
         clocks = {one.id: one.set_state.run_s for one in sets.values() if one.set_state}
-        return World(
+        return ClusterView(
             tuple(jobs),
             attempts,
             views,
@@ -78,35 +80,37 @@ class Observer:
             parents=self._store.sets.parents(jobs),
         )
 
-    def _views(self, keys: list[Key], fence: int | None) -> dict[Key, GroupView]:
+    def _views(self, keys: list[AttemptKey], fence: int | None) -> dict[AttemptKey, GroupView]:
         try:
             views = self._groups.observe(keys, fence) if keys else {}
         except Unavailable as error:
             _log.warning("groups cannot be seen: %s", error)
-            absence = Absence(Missing.RAY, error.seconds) if isinstance(error, ClusterGone) else None
-            return dict.fromkeys(keys, GroupView(Presence.UNKNOWN, problem=str(error), absence=absence))
-        return {key: views.get(key, GroupView(Presence.UNKNOWN)) for key in keys}
+            absence = GroupAbsence(AbsenceKind.RAY, error.seconds) if isinstance(error, ClusterGone) else None
+            return dict.fromkeys(keys, GroupView(GroupPresence.UNKNOWN, problem=str(error), absence=absence))
+        return {key: views.get(key, GroupView(GroupPresence.UNKNOWN)) for key in keys}
 
     def _placed(self, view: GroupView, attempt: Attempt, nodes: tuple[Node, ...] | None) -> GroupView:
         """Add to an absent group whether a restarted Ray has forgotten it, and whether its ranks may still run on disconnected nodes."""
-        if view.presence is not Presence.ABSENT:
+        if view.presence is not GroupPresence.ABSENT:
             return view
         if nodes is None:
-            return GroupView(Presence.UNKNOWN)
+            return GroupView(GroupPresence.UNKNOWN)
         placed = {place.node_id for place in attempt.nodes}
-        missing = Missing.GROUP
+        missing = AbsenceKind.GROUP
         if placed.isdisjoint(node.id for node in nodes):
-            missing = Missing.RAY if self._ranks_may_outlive_ray else Missing.LOCAL_RAY
+            missing = AbsenceKind.RAY if self._ranks_may_outlive_ray else AbsenceKind.LOCAL_RAY
         elif self._ranks_may_outlive_ray and not placed <= {node.id for node in nodes if node.state is not NodeState.UNREACHABLE}:
-            missing = Missing.NODE
-        return replace(view, absence=Absence(missing))
+            missing = AbsenceKind.NODE
+        return replace(view, absence=GroupAbsence(missing))
 
-    def _find_last_reports(self, views: dict[Key, GroupView], jobs: Sequence[Job], attempts: dict[str, Attempt]) -> dict[Key, GroupView]:
+    def _find_last_reports(
+        self, views: dict[AttemptKey, GroupView], jobs: Sequence[Job], attempts: dict[str, Attempt]
+    ) -> dict[AttemptKey, GroupView]:
         """Return views of the groups that ended before their cluster did, as if their coordinators still answered."""
-        gone = {job_id for (job_id, _), view in views.items() if view.absence and view.absence.missing is Missing.RAY}
+        gone = {job_id for (job_id, _), view in views.items() if view.absence and view.absence.missing is AbsenceKind.RAY}
         unheard = (job for job in jobs if job.id in gone and attempts[job.id].state is not AttemptState.REMOVING)
         reports = self._last_reports.find({(job.id, job.attempt): self._folder_of(job) for job in unheard})
-        return {key: GroupView(Presence.PRESENT, report) for key, report in reports.items()}
+        return {key: GroupView(GroupPresence.PRESENT, report) for key, report in reports.items()}
 
     def _seen_nodes(self) -> tuple[Node, ...] | None:
         try:
@@ -115,7 +119,7 @@ class Observer:
             _log.warning("cannot observe nodes: %s", error)
             return None
 
-    def _orphaned_groups(self, jobs: dict[str, Job], attempts: dict[str, Attempt]) -> frozenset[Key]:
+    def _orphaned_groups(self, jobs: dict[str, Job], attempts: dict[str, Attempt]) -> frozenset[AttemptKey]:
         """Return groups that should not exist: their attempt has ended or is not in the database. Late calls can create them."""
         try:
             existing = self._groups.existing()
@@ -123,7 +127,7 @@ class Observer:
             return frozenset()
         return frozenset(key for key in existing if self._is_stray(key, jobs, attempts))
 
-    def _is_stray(self, key: Key, jobs: dict[str, Job], attempts: dict[str, Attempt]) -> bool:
+    def _is_stray(self, key: AttemptKey, jobs: dict[str, Job], attempts: dict[str, Attempt]) -> bool:
         job_id, number = key
         job = jobs.get(job_id)
         if job is None or number > job.attempt:  # may be newer than ``jobs``; an attempt is saved before its group is made
@@ -147,10 +151,10 @@ class LastReports:
     Reads in threads, because the control loop must not wait for storage."""
 
     def __init__(self) -> None:
-        self._calls = Calls(8)
-        self._reads: dict[Key, Future[GroupReport | None]] = {}
+        self._calls = BoundedExecutor(8)
+        self._reads: dict[AttemptKey, Future[GroupReport | None]] = {}
 
-    def find(self, folders: dict[Key, str]) -> dict[Key, GroupReport]:
+    def find(self, folders: dict[AttemptKey, str]) -> dict[AttemptKey, GroupReport]:
         """Return the reports that were read so far. ``folders``: the URL of each group's job. The reports still need validation."""
         reads = {key: read for key, read in self._reads.items() if key in folders and not (read.done() and read.exception())}
         for key in folders.keys() - reads.keys():

@@ -8,7 +8,7 @@ from keepstep.common.validation.secret_masking import MIN_BYTES
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.model.entities import Job
 from orchestrator.errors import Locked, Unavailable
-from orchestrator.ports import Store
+from orchestrator.ports import JobStore
 from workers.contract.secrets import Secrets
 
 REMEDY = "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), or cancel the job and submit it again"
@@ -21,7 +21,7 @@ def masking_warnings(values: Mapping[str, str]) -> list[str]:
 
 
 class JobSecrets:
-    def __init__(self, store: Store, vault: FernetVault) -> None:
+    def __init__(self, store: JobStore, vault: FernetVault) -> None:
         self._store, self._vault = store, vault
         # (waiting job, revision): why its secrets cannot be decrypted. A server's keys never change.
         self._problems: dict[tuple[str, int], str | None] = {}

@@ -7,13 +7,13 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from keepstep.frameworks.gpu_presence import given_variable
+from keepstep.frameworks.gpu_presence import encode_gpu_assignment
 from tests.workers.local_agents import NO_SECRETS, led, led_spec
 from workers.contract.messages import RankReport
 from workers.contract.secrets import Secrets
 
 TWO_GPUS = {"CUDA_VISIBLE_DEVICES": "4,5"}
-GIVEN_TWO = TWO_GPUS | given_variable(2, TWO_GPUS)
+GIVEN_TWO = TWO_GPUS | encode_gpu_assignment(2, TWO_GPUS)
 
 
 def build_driver(folder: Path) -> dict[str, str]:

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import keepstep
-from keepstep.protocol.notes import notes
-from keepstep.rank.reporting.fingerprints import Entry, Kind, from_log
+from keepstep.protocol.notes import read_notes
+from keepstep.rank.reporting.fingerprints import FingerprintKey, FingerprintKind, parse_fingerprints
 from tests.accelerators.devices import PROGRAMS
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import staged, store_checkpoint
@@ -76,9 +76,13 @@ def test_warnings_and_studies_see_the_device(simulated: Warm, shm: Path) -> None
     (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_watched.py", [0], KEEPSTEP_TRIAL=json.dumps(trial))
     assert (rank["drew="], rank["dtype="]) == ("True", "torch.bfloat16")
     assert "Could not check" not in simulated.text(0)
-    assert sorted(text.split()[0] for _, _, text in notes(shm, ()).values()) == ["draw", "forgotten"]
-    states = from_log(simulated.text(0))
-    for entry in (Entry("saved/mean", Kind.ARRAY), Entry("random/sim", Kind.DISCRETE), Entry("metrics/loss", Kind.METRIC)):
+    assert sorted(text.split()[0] for _, _, text in read_notes(shm, ()).values()) == ["draw", "forgotten"]
+    states = parse_fingerprints(simulated.text(0))
+    for entry in (
+        FingerprintKey("saved/mean", FingerprintKind.ARRAY),
+        FingerprintKey("random/sim", FingerprintKind.DISCRETE),
+        FingerprintKey("metrics/loss", FingerprintKind.METRIC),
+    ):
         assert states[2][entry] != states[3][entry]
     trial |= {"fp32": True, "fingerprints": False, "last_step": 1}
     assert simulated.run(shm, 1, f"{PROGRAMS}/device_watched.py", [0], KEEPSTEP_TRIAL=json.dumps(trial))[0]["dtype="] == "torch.float32"

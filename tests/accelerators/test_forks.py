@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.accelerators.vendors import AMD
-from keepstep.launcher.preload.started_device import started_device
+from keepstep.launcher.preload.started_device import find_started_device
 from tests.accelerators.devices import SIMULATED
 from tests.accelerators.forks import TRAINS, add_plugin, run_job, warm_launcher
 from workers.contract.health import Usage
@@ -34,9 +34,9 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_an_open_file_shows_amds_runtime(tmp_path: Path) -> None:
     vendor = replace(AMD, runtime_file=str(tmp_path / "kfd"))
-    assert started_device([vendor]) != "the GPU driver"  # other tests may have started a framework
+    assert find_started_device([vendor]) != "the GPU driver"  # other tests may have started a framework
     with open(tmp_path / "kfd", "w"):
-        assert started_device([vendor]) == "the GPU driver"
+        assert find_started_device([vendor]) == "the GPU driver"
 
 
 def test_a_plugin_that_starts_the_device_makes_ranks_start_cold(tmp_path: Path, site: Path) -> None:
@@ -88,5 +88,5 @@ def test_an_unusable_warm_launcher_is_not_started_again(tmp_path: Path, site: Pa
             assert "a plugin or site hook starts JAX's devices" in run_job(tmp_path, "", warm, "plain")[1]
         assert starts.read_text() == "."
         os.rename(warm.home, warm.home.with_name("jax"))  # a monitor starts only real frameworks
-        monitor.Warming(warm.home.parent, ["jax"]).tend(Usage(cpu_percent=1, memory_percent=10))
+        monitor.WarmLauncherManager(warm.home.parent, ["jax"]).tend(Usage(cpu_percent=1, memory_percent=10))
         assert starts.read_text() == "."

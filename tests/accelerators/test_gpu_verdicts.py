@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 
 from keepstep.accelerators import error_texts as texts
-from keepstep.accelerators.error_texts import ErrorText, Fault
+from keepstep.accelerators.error_texts import ErrorText, GpuFault
 from keepstep.accelerators.vendors import VENDORS
 from keepstep.frameworks.registry import ABORTED_BY_JAX
 from keepstep.protocol.report import ErrorReport
 from tests.workers.make import NOW, PEER_GONE, change_group, ended, error, group, look, rank, spec, status
 from workers.contract.messages import FollowUp, Outcome, RankReport
-from workers.logs.fatal_lines import LastWords
+from workers.logs.fatal_lines import FatalLineBuffer
 from workers.policy.diagnosis.gpu_faults import MEANINGS
-from workers.policy.diagnosis.verdict import judge, secondary
-from workers.policy.model.group import Stage
+from workers.policy.diagnosis.verdict import is_secondary_failure, judge_failure
+from workers.policy.model.group import CoordinatorState
 from workers.policy.restart import decide_group
 
 RECORDED = Path(__file__).parent / "recorded"
@@ -36,10 +36,10 @@ ROWS = {AS_PRINTED.get(source, "") + row.text: row for vendor in VENDORS for sou
 
 def printing(output: str, code: int = -6, number: int = 1, piece: int = 4096, **changes: object) -> RankReport:
     """Return a rank that printed ``output`` and ended."""
-    words, data = LastWords(), output.encode()
+    words, data = FatalLineBuffer(), output.encode()
     for at in range(0, len(data), piece):
         words.feed(data[at : at + piece], NOW)
-    return ended(number, code, last_words=words.explaining(NOW, None), tail="\n".join(output.splitlines()[-50:]), **changes)
+    return ended(number, code, last_words=words.find_failure_lines(NOW, None), tail="\n".join(output.splitlines()[-50:]), **changes)
 
 
 def aborted(message: str) -> str:
@@ -53,7 +53,7 @@ def endings(message: str) -> list[RankReport]:
 
 
 def class_of(*ranks: RankReport) -> tuple[str, str]:
-    verdict = judge(ranks)
+    verdict = judge_failure(ranks)
     return verdict.kind, verdict.cause
 
 
@@ -61,8 +61,8 @@ def class_of(*ranks: RankReport) -> tuple[str, str]:
 def test_each_row_counts_however_the_rank_ends(message: str, row: ErrorText) -> None:
     for report in endings(f"{message} (more)"):
         assert class_of(report) == MEANINGS[row.fault][:2]
-        assert secondary(report) == (row.fault in (Fault.LOST_PEER, Fault.TIMEOUT))
-        assert row.text in judge([report]).excerpt
+        assert is_secondary_failure(report) == (row.fault in (GpuFault.LOST_PEER, GpuFault.TIMEOUT))
+        assert row.text in judge_failure([report]).excerpt
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_each_row_counts_however_the_rank_ends(message: str, row: ErrorText) -> 
 def test_the_most_telling_part_of_a_message_counts(message: str, expected: tuple[str, str]) -> None:
     reports = endings(message)
     assert {class_of(report) for report in reports} == {expected}
-    assert len({judge([report]).signature for report in reports}) == 1 or expected == MEMORY
+    assert len({judge_failure([report]).signature for report in reports}) == 1 or expected == MEMORY
 
 
 @pytest.mark.parametrize("piece", [7, 100_000])
@@ -98,8 +98,8 @@ def test_the_most_telling_part_of_a_message_counts(message: str, expected: tuple
 )
 def test_recorded_output(name: str, code: int, expected: tuple[str, str], waited: bool, words: str, piece: int) -> None:
     report = printing((RECORDED / f"{name}.txt").read_text(), code, piece=piece)
-    assert (class_of(report), secondary(report)) == (expected, waited)
-    assert words in judge([report]).evidence
+    assert (class_of(report), is_secondary_failure(report)) == (expected, waited)
+    assert words in judge_failure([report]).evidence
 
 
 PAGE_FAULT = "Memory access fault by GPU node-1 (Agent handle: 0x5) on address 0x7. Reason: Page not present or supervisor privilege.\n"
@@ -137,31 +137,33 @@ def test_what_decides(report: RankReport, expected: tuple[str, str]) -> None:
 
 @pytest.mark.parametrize("message", ["NCCL error: unhandled system error", "Watchdog caught collective operation timeout", PEER_GONE])
 def test_a_rank_that_ends_first_because_of_another_is_not_blamed(message: str) -> None:
-    assert judge([printing(aborted(message), number=0, at=NOW - 5), printing(aborted(ECC))]).rank == 1
+    assert judge_failure([printing(aborted(message), number=0, at=NOW - 5), printing(aborted(ECC))]).rank == 1
 
 
 def test_the_excerpt_has_the_message_and_the_assertion() -> None:
-    verdict = judge([printing(f"{ASSERTION}\n" * 900 + aborted("CUDA error: device-side assert triggered"))])
+    verdict = judge_failure([printing(f"{ASSERTION}\n" * 900 + aborted("CUDA error: device-side assert triggered"))])
     assert (verdict.excerpt.count(ASSERTION), "assert triggered" in verdict.excerpt, "frame #" in verdict.excerpt) == (1, True, False)
 
 
 @pytest.mark.parametrize(("failed_s", "step_s", "counts"), [(5, None, True), (5, 0.1, True), (5, 3, False), (100, None, False)])
 def test_a_line_that_the_rank_survived_does_not_count(failed_s: float, step_s: float | None, counts: bool) -> None:
-    words = LastWords()
+    words = FatalLineBuffer()
     words.feed(f"RuntimeError: {ECC}{'!' * 100_000}\n".encode(), NOW)
     words.feed(b"more output\n", NOW + failed_s)
-    line = words.explaining(NOW + failed_s, step_s and NOW + step_s)
+    line = words.find_failure_lines(NOW + failed_s, step_s and NOW + step_s)
     assert (ECC in line, len(line) < 1000) == (counts, True)
 
 
 @pytest.mark.parametrize(("apart_s", "draining", "failures"), [(1, False, 6), (20, False, 3), (20, True, None)])
 def test_a_job_leaves_a_node_that_stays_broken(apart_s: float, draining: bool, failures: int | None) -> None:
-    after = group(Stage.TRAINING, given=spec(), started_at=NOW - 100).with_roster(draining=frozenset({1} if draining else ()))
+    after = group(CoordinatorState.TRAINING, given=spec(), started_at=NOW - 100).with_membership(
+        draining=frozenset({1} if draining else ())
+    )
     for count in range(failures or 4):
         assert after.result.outcome is None
         generation = after.generation.number + 1
         ranks = [rank(0, generation=generation), ended(1, 1, error=error("RuntimeError", ECC), generation=generation)]
         seen = look(*(status(each.rank, each, generation=generation) for each in ranks))
-        after = decide_group(change_group(after, stage=Stage.TRAINING, generation=generation), seen, NOW + count * apart_s).group
+        after = decide_group(change_group(after, stage=CoordinatorState.TRAINING, generation=generation), seen, NOW + count * apart_s).group
     left = (after.history.incidents[-1].action, after.history.incidents[-1].blamed_node) == (FollowUp.RELAUNCH, "n1")
     assert (left, after.result.outcome is Outcome.LOST) == (failures is not None,) * 2

@@ -11,7 +11,7 @@ from tests.accelerators.devices import PROGRAMS, SIMULATED
 from tests.accelerators.hanging import prove_hang
 from tests.keepstep.warm import Warm
 from tests.workers.local_ranks import Ranked
-from workers.system.processes import sweep
+from workers.system.processes import clean_up_group
 
 
 @pytest.mark.slow
@@ -35,7 +35,7 @@ def test_the_interface_in_a_file_of_nccl_wins(tmp_path: Path, line: str, interfa
             return one.launcher.variables
         finally:
             one.close()
-            sweep(one.context.spec.key)
+            clean_up_group(one.context.spec.key)
 
     env = asyncio.run(variables())
     assert (env.get("NCCL_SOCKET_IFNAME"), env["GLOO_SOCKET_IFNAME"]) == (interface, "lo")

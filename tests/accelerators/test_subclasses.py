@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 import keepstep
-from keepstep.frameworks.pytorch.state.sharded import fit, node_of
+from keepstep.frameworks.pytorch.state.sharded import fit_layout, tensor_to_node
 from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning
 from keepstep.state.shards import SUBCLASS
 from keepstep.state.tree import StateError
@@ -42,22 +42,22 @@ def test_a_module_gets_every_bit_back_and_an_export_has_the_plain_tensors(shm: P
 
 def test_a_subclass_is_rebuilt_with_its_settings() -> None:
     recipe = Recipe(Rounding.NEAREST, torch.float8_e5m2)
-    found = fit("w", node_of(Wrapped(Wrapped(torch.ones(2)), recipe)), torch.ones(2))
+    found = fit_layout("w", tensor_to_node(Wrapped(Wrapped(torch.ones(2)), recipe)), torch.ones(2))
     assert (type(found.recipe), found.recipe, found.inner.inner.tolist()) == (Recipe, recipe, [1, 1])
 
 
 @pytest.mark.parametrize(("name", "problem"), [(["os", "system"], "not a tensor class"), (["absent", "Weight"], "needs absent. Import")])
 def test_a_restore_calls_only_imported_tensor_classes(name: list[str], problem: str) -> None:
     with pytest.raises(StateError, match=problem):
-        fit("w", node_of(Wrapped(torch.ones(2))) | {SUBCLASS: name}, torch.ones(2))
+        fit_layout("w", tensor_to_node(Wrapped(torch.ones(2))) | {SUBCLASS: name}, torch.ones(2))
 
 
 def test_settings_may_name_only_a_function_that_a_tensor_of_the_script_has() -> None:
-    node = node_of(Wrapped(torch.ones(2), math.erf))
+    node = tensor_to_node(Wrapped(torch.ones(2), math.erf))
     node["settings"]["container"]["pairs"][1]["nodes"] = [{"named": ["math", "cbrt"]}]
     with pytest.raises(StateError, match=r"does not restore math\.cbrt"):
-        fit("w", node, Wrapped(torch.ones(2)))
-    assert fit("w", node, Wrapped(torch.ones(2), math.cbrt)).recipe is math.cbrt
+        fit_layout("w", node, Wrapped(torch.ones(2)))
+    assert fit_layout("w", node, Wrapped(torch.ones(2), math.cbrt)).recipe is math.cbrt
 
 
 class Opaque(torch.Tensor):

@@ -9,7 +9,7 @@ import pytest
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.reporting.metric_buffer import HEADER, NAME, VALUE, VALUES_AT
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.formats.slots import list_snapshots
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.waits import check_download, check_steps_do_not_wait, check_trace, train_in_background
 from tests.keepstep.restored import read_snapshot
@@ -77,7 +77,7 @@ def test_a_copy_is_dropped_if_late_metrics_show_that_training_has_diverged(simul
 
 def test_a_failed_script_gives_up_a_copy_on_a_stuck_device(simulated: Warm, shm: Path) -> None:
     train_in_background(simulated, shm, "fails", code=1)
-    assert max(one.step for one in holdings(shm, [0], verify=False)) == 3
+    assert max(one.step for one in list_snapshots(shm, [0], verify=False)) == 3
 
 
 def test_a_trace_works_on_the_device(simulated: Warm, shm: Path) -> None:

@@ -21,17 +21,17 @@ import uvicorn
 from api.http import connections
 from api.pages import app as pages
 from api.security import credentials
-from api.security.single_sign_on import Provider
+from api.security.single_sign_on import OidcProvider
 from api.server.app import create_app
 from keepstep.cli.main import add_server_commands
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.repositories.leases import SqlLeases
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.bootstrap import Control, assemble
+from orchestrator.bootstrap import ControlPlane, assemble_control_plane
 from orchestrator.core.model.entities import GroupView, Node
 from orchestrator.errors import Unavailable
 from orchestrator.services.accounts.job_users import JobUsers
-from orchestrator.settings import load, secrets_keys
+from orchestrator.settings import load_server_settings, secrets_keys
 from workers.contract.group_spec import GroupSpec
 from workers.contract.secrets import Secrets
 from workers.storage.confinement import acting_as_job_users
@@ -87,7 +87,7 @@ class Running:
     """A server that listens at ``address``, with access to its internals."""
 
     address: str
-    control: Control
+    control: ControlPlane
     http: httpx.Client
     state_dir: Path
 
@@ -156,13 +156,13 @@ def cluster() -> NoCluster:
 
 
 @contextmanager
-def serving(folder: Path, upgraded: Path, cluster: Any, provider: Provider | None = None) -> Iterator[Running]:
+def serving(folder: Path, upgraded: Path, cluster: Any, provider: OidcProvider | None = None) -> Iterator[Running]:
     """Run a server with ``folder`` as its state folder."""
     shutil.copy(upgraded, folder)
     engine = open_engine(f"sqlite:///{folder / 'keepstep.db'}")
     store = SqlStore(engine)
-    keys = partial(secrets_keys, load(folder))
-    control = assemble(
+    keys = partial(secrets_keys, load_server_settings(folder))
+    control = assemble_control_plane(
         store,
         cluster,
         cluster,
@@ -179,7 +179,7 @@ def serving(folder: Path, upgraded: Path, cluster: Any, provider: Provider | Non
     app = create_app(control, TOKEN, provider=provider)
     if pages.ROUTERS is _USUAL_PAGES:  # some tests add a page
         app.router = _FIRST.setdefault("router", app.router)  # routes hold no state, and FastAPI would prepare them again for each test
-    config = connections.config(app, port=0, timeout_graceful_shutdown=1)
+    config = connections.build_uvicorn_config(app, port=0, timeout_graceful_shutdown=1)
     running = _Thread(config)
     thread = threading.Thread(target=running.run_here)
     thread.start()

@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.transport import StreamEvent, Transport
-from orchestrator.core.actions import JobStep
+from keepstep.client.transport import HttpTransport, StreamEvent
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.states import JobState
 from tests.api.conftest import TOKEN, Running
 from workers.logs.timestamps import RECORD
@@ -40,7 +40,7 @@ class Logs:
         return answer.text
 
     def follow(self, since: str | None = None, **params: Any) -> Iterator[StreamEvent]:
-        client = Transport(self.server.address, TOKEN)
+        client = HttpTransport(self.server.address, TOKEN)
         try:
             yield from client.follow(f"/jobs/{self.id}/logs", since, follow=True, **params)
         finally:
@@ -53,7 +53,7 @@ class Logs:
     def _save(self, **facts: Any) -> None:
         control = self.server.control
         job = control.service.job(self.id)
-        control.store.save_step(JobStep(replace(job, **facts), None), control.leadership.require())
+        control.store.save_step(JobUpdate(replace(job, **facts), None), control.leadership.require())
 
 
 def restarted(generation: int) -> str:

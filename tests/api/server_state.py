@@ -10,11 +10,11 @@ import pytest
 
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.prices import Price
-from orchestrator.services.jobs.results.costs import Costs
+from orchestrator.services.jobs.results.costs import CostService
 from tests.api.conftest import Running
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.contract.messages import CheckpointRecord
 
 
@@ -34,21 +34,21 @@ def store_checkpoints(server: Running, job_id: str, steps: list[int], numbers: i
     for step in steps:
         writer.write(step, {"w": np.arange(numbers) + step, **parts}, {"parts": {"lr": 0.5}}, pin=False)
         share = write_share(shm, storage, step, 1, 0, 0, 1, [0])
-        records.append(commit(storage, job_id, 1, 0, step, 1, [share], 1.0, 2.0 + step))
+        records.append(commit_checkpoint(storage, job_id, 1, 0, step, 1, [share], 1.0, 2.0 + step))
     known = server.control.store.job(job_id)
     assert known is not None
     server.control.store.save_step(
-        JobStep(replace(known, message="trains"), None, checkpoints=tuple(records)), server.control.leadership.require()
+        JobUpdate(replace(known, message="trains"), None, checkpoints=tuple(records)), server.control.leadership.require()
     )
     return records
 
 
 def set_prices(server: Running, *prices: Price) -> None:
-    vars(server.control)["costs"] = Costs(server.control.store, server.control.clock, prices)
+    vars(server.control)["costs"] = CostService(server.control.store, server.control.clock, prices)
     server.control.service._costs = server.control.costs
     server.control.validator._costs = server.control.costs
 
 
 def change_job(server: Running, job_id: str, **facts: Any) -> None:
     control = server.control
-    control.store.save_step(JobStep(replace(control.service.job(job_id), **facts), None), control.leadership.require())
+    control.store.save_step(JobUpdate(replace(control.service.job(job_id), **facts), None), control.leadership.require())

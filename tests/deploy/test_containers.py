@@ -19,7 +19,7 @@ import yaml
 from packaging.requirements import Requirement
 
 from api.rest.routes import health
-from orchestrator.settings import Settings
+from orchestrator.settings import ServerSettings
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "deploy/containers"
@@ -83,13 +83,13 @@ def test_the_build_gets_every_source() -> None:
 
 
 def test_compose() -> None:
-    port = Settings.model_fields["port"].default
+    port = ServerSettings.model_fields["port"].default
     build = KEEPSTEP["build"]
     assert (FOLDER / build["context"] / build["dockerfile"]).resolve() == FOLDER / "Dockerfile"
     assert KEEPSTEP["image"] == f"keepstep-{build['target']}:{PROJECT['project']['version']}"
     assert f"ARG {build['args'][0]}\n" in instructions(build["target"])
     assert KEEPSTEP["ports"] == [f"127.0.0.1:{port}:{port}"]
-    assert {name.removeprefix("KEEPSTEP_").lower() for name in KEEPSTEP["environment"]} <= Settings.model_fields.keys()
+    assert {name.removeprefix("KEEPSTEP_").lower() for name in KEEPSTEP["environment"]} <= ServerSettings.model_fields.keys()
     assert re.search(rf"http://127.0.0.1:{port}(/\w+)'", KEEPSTEP["healthcheck"]["test"][-1])[1] in {  # type: ignore[index]
         route.path
         for route in health.router.routes  # type: ignore[attr-defined]

@@ -22,8 +22,8 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy import insert
 
-from orchestrator.adapters.db.engine import open_engine, writing
-from orchestrator.adapters.db.rows import row
+from orchestrator.adapters.db.engine import open_engine, write_transaction
+from orchestrator.adapters.db.rows import encode_row
 from orchestrator.adapters.db.tables import CHECKPOINTS, INCIDENTS
 from tests.api.conftest import NoCluster, serving
 from tests.orchestrator.adapters.db.values import checkpoint, full_step, incident, new_job, submitted
@@ -53,9 +53,9 @@ def fail(database: str) -> None:
     """Give job 0 a checkpoint and a failure that it recovered from."""
     job = new_job(0)
     engine = open_engine(database)
-    with writing(engine) as connection:
-        connection.execute(insert(INCIDENTS), [row(INCIDENTS, incident(job, drill=None))])
-        connection.execute(insert(CHECKPOINTS), [row(CHECKPOINTS, checkpoint(job, 16))])
+    with write_transaction(engine) as connection:
+        connection.execute(insert(INCIDENTS), [encode_row(INCIDENTS, incident(job, drill=None))])
+        connection.execute(insert(CHECKPOINTS), [encode_row(CHECKPOINTS, checkpoint(job, 16))])
     engine.dispose()
 
 

@@ -99,7 +99,7 @@ def test_the_server_accepts_its_settings(monkeypatch: pytest.MonkeyPatch, tmp_pa
     for each in containers(GUIDES_VALUES)["server"]["env"]:
         value = each["value"] if "value" in each else b64decode(secrets[each["valueFrom"]["secretKeyRef"]["key"]]).decode()
         monkeypatch.setenv(each["name"], value)
-    loaded = settings.load(tmp_path)
+    loaded = settings.load_server_settings(tmp_path)
     assert None not in (loaded.token, loaded.secrets_key)
     assert loaded.isolate_admins
     assert (loaded.storage, loaded.keep_days, loaded.public_url) == ("/storage/keepstep", 90, "https://keepstep.example.com")

@@ -20,7 +20,7 @@ from api.cli.commands.server import DOWN_SIGNAL, choose_exit_code
 from api.cli.service import units
 from api.cli.service.systemd import PROGRAM
 from api.joining import membership
-from orchestrator.adapters.ray.cluster.network_node import Machine
+from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 from tests.cluster.conftest import KEEPSTEP, wait_for
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 
@@ -111,7 +111,7 @@ def test_systemd_runs_down_at_a_reboot_but_not_after_a_crash_or_an_exit(hosts: H
         wait_for(start, lambda: hosts.run(1, f"systemctl show --value -p {name} keepstep-server").startswith(start))
 
     text = units.render_server([sys.executable, "-c", PROGRAM_WITH_CHILD], [ODD], [])
-    install = f"from api.cli.service.systemd import install; print(install('keepstep-server', {text!r}, dict(ODD={ODD!r})))"
+    install = f"from api.cli.service.systemd import install_unit; print(install_unit('keepstep-server', {text!r}, dict(ODD={ODD!r})))"
     assert json.loads(bytes.fromhex(hosts.run(1, shlex.join([sys.executable, "-c", install])))) == [ODD, ODD]
     assert hosts.run(1, "stat -c %a /etc/keepstep/keepstep-server.env") == "600\n"
     (child,) = hosts.processes(1, "sleep")
@@ -150,8 +150,8 @@ def test_the_command_says_why_there_is_no_service(hosts: Hosts) -> None:
 def test_a_failed_update_leaves_the_service_as_it_was(hosts: Hosts) -> None:
     def install(program: str, value: str, may_go_back: bool = True) -> str:
         text = units.render_server([sys.executable, "-c", program], ["option"], [])
-        call = f"install('keepstep-server', {text!r}, dict(ODD={value!r}), lambda: {may_go_back})"
-        command = shlex.join([sys.executable, "-c", f"from api.cli.service.systemd import install; {call}"])
+        call = f"install_unit('keepstep-server', {text!r}, dict(ODD={value!r}), lambda: {may_go_back})"
+        command = shlex.join([sys.executable, "-c", f"from api.cli.service.systemd import install_unit; {call}"])
         return hosts.run(1, f"systemctl stop keepstep-server || :; {command} 2>&1 || :; cat /etc/keepstep/keepstep-server.env", 180)
 
     install(PROGRAM_WITH_CHILD, "old")
@@ -165,8 +165,8 @@ def test_a_failed_update_leaves_the_service_as_it_was(hosts: Hosts) -> None:
 @pytest.mark.slow
 @pytest.mark.exhaustive
 def test_doctor_on_a_node_opens_the_bucket_with_the_variables_of_its_service(hosts: Hosts) -> None:
-    member = membership.Membership(head="127.0.0.1:1", ray_token="t", storage="s3://bucket", machine=Machine(gpus=0))
-    membership.save(hosts.shared / "node", member)
+    member = membership.StoredMembership(head="127.0.0.1:1", ray_token="t", storage="s3://bucket", machine=MachineOptions(gpus=0))
+    membership.save_membership(hosts.shared / "node", member)
     (hosts.shared / "env").write_text(units.render_environment({"KEEPSTEP_STATE_DIR": "/srv/node", "AWS_PROFILE": "of-the-service"}))
     hosts.run(1, f"install -D /srv/env {units.environment_path(units.NODE)}")
     assert "of-the-service" in hosts.run(1, f"! env -i HOME=/var/root {KEEPSTEP} doctor --json --state-dir /srv/node 2>&1")

@@ -21,22 +21,22 @@ import torch
 import xxhash
 
 import keepstep
-from keepstep.integrations.trainers.attribute_tracking import Attributes
+from keepstep.integrations.trainers.attribute_tracking import AttributeTracker
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.blocks import sums_size
+from keepstep.snapshot.formats.blocks import checksums_size
 from keepstep.snapshot.formats.checkpoint_format import MANIFEST
-from keepstep.snapshot.formats.tar import tar_members
+from keepstep.snapshot.formats.tar import read_tar_members
 from keepstep.snapshot.reading.reader import open_copies
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.state.saved_arrays import loaded
-from keepstep.state.shards import sharded
+from keepstep.state.saved_arrays import load_tree
+from keepstep.state.shards import make_sharded_node
 from keepstep.state.tree import StateError
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_value, seeded
 from tests.fuzz.side_effects import watch_side_effects
 from tests.keepstep.local_runs import store_checkpoint
 from workers.checkpoint import catalog
-from workers.checkpoint.archive import archive
-from workers.contract.agent_messages import Unfit
+from workers.checkpoint.archive import stream_archive
+from workers.contract.agent_messages import RestoreRejection
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 FORMAT_1 = Path(__file__).parents[1] / "releases/0.1/storage/jobs/job-sabxcbtsk2jm/checkpoints/step-000000000020.a1.g0"
@@ -61,7 +61,7 @@ def checkpoint(tmp_path: Path) -> Path:
     (shm := tmp_path / "shm").mkdir()
     shared = {"model": {"weight": torch.ones(2, 3), "count": np.int64(3), "options": (1.5, b"x", [float("inf")])}}
     for rank in range(2):
-        own = {"parts": {"model": {"shard": sharded([4, 2], ["S(0)"], [2 * rank, 0], np.ones((2, 2), np.float32))}}, "random": {}}
+        own = {"parts": {"model": {"shard": make_sharded_node([4, 2], ["S(0)"], [2 * rank, 0], np.ones((2, 2), np.float32))}}, "random": {}}
         SnapshotWriter(shm, RankPosition(rank, 2, rank, 2, 0), 0).write(1, shared, own, pin=False)
     return Path(store_checkpoint(shm, tmp_path / "new", 1, 2))
 
@@ -90,19 +90,19 @@ def test_manifests(count: int, checkpoint: Path, tmp_path: Path) -> None:
         folder = old if rng.random() < 0.1 else checkpoint
         data = sign_manifest(mutate_value(bodies[folder], rng))
         overwrite(folder / MANIFEST, mutate_bytes(data, rng) if rng.random() < 0.1 else data)
-        (found,) = catalog.catalog(str(folder.parents[1]))
+        (found,) = catalog.list_checkpoints(str(folder.parents[1]))
         text = json.dumps(asdict(found), ensure_ascii=False, allow_nan=False).encode()  # as a database would take it
         assert len(text) < 2000
         assert b'\\u0000"' not in text
         if found.record is None or rng.random() < 0.7:  # the other readers parse it in the same way
             return found.record is not None
         with contextlib.suppress(StateError):
-            catalog.inspect(str(folder), rng.choice([2, 3]))
+            catalog.inspect_checkpoint(str(folder), rng.choice([2, 3]))
         with contextlib.suppress(StateError):
-            size, chunks = archive(str(folder))
+            size, chunks = stream_archive(str(folder))
             assert sum(map(len, chunks)) == size
-        problem = catalog.verify(str(folder))
-        assert problem is None or problem.why is not Unfit.UNREADABLE
+        problem = catalog.verify_checkpoint(str(folder))
+        assert problem is None or problem.why is not RestoreRejection.UNREADABLE
         return True
 
     fuzz(count, tmp_path, is_accepted)
@@ -127,7 +127,7 @@ def test_tars(count: int, checkpoint: Path, tmp_path: Path) -> None:
             data[start + 512 : start + 544] = mutate_bytes(valid[start + 512 : start + 544], rng)
         overwrite(path, bytes(data))
         with contextlib.suppress(StateError), path.open("rb") as file:
-            return MANIFEST in tar_members(file) and (rng.random() < 0.9 or catalog.inspect(str(path), 2) == 1)
+            return MANIFEST in read_tar_members(file) and (rng.random() < 0.9 or catalog.inspect_checkpoint(str(path), 2) == 1)
         return False
 
     fuzz(count, tmp_path, is_accepted)
@@ -135,13 +135,13 @@ def test_tars(count: int, checkpoint: Path, tmp_path: Path) -> None:
 
 def test_a_large_header_of_a_tar_is_not_read() -> None:
     with pytest.raises(StateError, match="header is too large"):
-        tar_members(io.BytesIO(tarfile.TarInfo("x" * 100_000).tobuf() + bytes(1024)))
+        read_tar_members(io.BytesIO(tarfile.TarInfo("x" * 100_000).tobuf() + bytes(1024)))
 
 
 def forge_file(entry: dict[str, Any], data: bytes, rng: random.Random) -> tuple[dict[str, Any], bytes]:
     """Return a file with a changed index, and its entry for the manifest."""
     end = entry["bytes"] - entry["index_bytes"]
-    text_start = end + sums_size(end)
+    text_start = end + checksums_size(end)
     index = json.loads(zlib.decompress(data[text_start:]))
     match rng.randrange(8):
         case 0:
@@ -171,11 +171,11 @@ def test_checkpoints(count: int, checkpoint: Path, tmp_path: Path) -> None:
     keepstep.load(checkpoint).export(tmp_path)
 
     def restore_arrays(rng: random.Random) -> None:
-        if problem := catalog.stage(str(checkpoint), tmp_path, "staged", [0, 1], 2):
-            assert problem.why is Unfit.DAMAGED
+        if problem := catalog.stage_checkpoint(str(checkpoint), tmp_path, "staged", [0, 1], 2):
+            assert problem.why is RestoreRejection.DAMAGED
             raise StateError(problem.text)
         restored = open_copies(tmp_path, "staged", rng.randrange(2), 2)
-        loaded([restored.shared, restored.own])
+        load_tree([restored.shared, restored.own])
 
     def load_arrays(rng: random.Random) -> None:
         opened = keepstep.load(checkpoint)
@@ -217,18 +217,18 @@ class Diary:
 
 @input_counts
 def test_attributes(count: int, tmp_path: Path) -> None:
-    attributes = Attributes({"diary": (trained := Diary())}, {}, print)
+    attributes = AttributeTracker({"diary": (trained := Diary())}, {}, print)
     trained.train()
     nodes = attributes.state_dict()["diary"]
 
     def is_accepted(rng: random.Random) -> bool:
         name = rng.choice(list(nodes))
-        node = loaded(nodes[name])  # a copy
+        node = load_tree(nodes[name])  # a copy
         parent, key = rng.choice(places_in(node))
         gadget = rng.choice(GADGETS)
         parent[key] = rng.choice([gadget, {"named": gadget}]) if rng.random() < 0.3 else mutate_value(parent[key], rng)
         warnings: list[Any] = []
-        Attributes({"diary": (diary := Diary())}, {}, lambda *words: warnings.append(words)).load_state_dict({"diary": {name: node}})
+        AttributeTracker({"diary": (diary := Diary())}, {}, lambda *words: warnings.append(words)).load_state_dict({"diary": {name: node}})
         reachable = [*vars(diary).values(), *vars(diary.inner).values(), *getattr(getattr(diary, "helper", None), "__dict__", {}).values()]
         assert all(value is min or isinstance(value, torch.nn.PReLU) for value in reachable if callable(value))
         return not warnings

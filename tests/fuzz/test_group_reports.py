@@ -9,14 +9,14 @@ from typing import Any
 
 from pydantic_core import to_jsonable_python
 
-from api.rest.serializers.jobs import attempt_answer, checkpoint_answer, event_answer, incident_answer, rank_answer
+from api.rest.serializers.jobs import serialize_attempt, serialize_checkpoint, serialize_event, serialize_incident, serialize_rank
 from keepstep.protocol.report import RankPhase, StepTimes
 from keepstep.reasons import Reason
 from orchestrator.adapters.db.store import _require_readable
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.report_validation import validate_views
-from orchestrator.core.model.entities import Attempt, Checkpoint, GroupView, Job, Presence, World
-from orchestrator.core.plan import plan
+from orchestrator.core.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job, TrackedCheckpoint
+from orchestrator.core.plan import plan_jobs
 from tests.api.conftest import Running, cluster, server  # noqa: F401 (fixtures)
 from tests.api.pages.conftest import Visitor, visitor  # noqa: F401
 from tests.fuzz.mutations import input_counts, mutate_value, seeded
@@ -58,19 +58,19 @@ def honest_reports() -> list[dict[str, Any]]:
     return reports
 
 
-def decide(job: Job, attempt: Attempt, report: Any) -> JobStep:
+def decide(job: Job, attempt: Attempt, report: Any) -> JobUpdate:
     """A second job waits, so that the scheduler looks at the report too."""
     jobs, attempts = (job, make.job(id="job-b", spec=job.spec)), {JOB: attempt}
-    views = validate_views({(JOB, 1): GroupView(Presence.PRESENT, report, watched_s=100)}, jobs, attempts, make.ROOTS.folder_of, NOW)
-    decided = plan(World(jobs, attempts, views, NODES), NOW, make.ROOTS)
+    views = validate_views({(JOB, 1): GroupView(GroupPresence.PRESENT, report, watched_s=100)}, jobs, attempts, make.ROOTS.folder_of, NOW)
+    decided = plan_jobs(ClusterView(jobs, attempts, views, NODES), NOW, make.ROOTS)
     assert not decided.broken
     return decided.steps[0]
 
 
-def encode_answers(step: JobStep) -> bytes:
-    answers = [attempt_answer(step.attempt), *map(rank_answer, step.attempt.ranks), *map(event_answer, step.events)]
-    answers += [incident_answer(incident, ()) for incident in step.incidents]
-    answers += [checkpoint_answer(Checkpoint(**vars(record))) for record in step.checkpoints]
+def encode_answers(step: JobUpdate) -> bytes:
+    answers = [serialize_attempt(step.attempt), *map(serialize_rank, step.attempt.ranks), *map(serialize_event, step.events)]
+    answers += [serialize_incident(incident, ()) for incident in step.incidents]
+    answers += [serialize_checkpoint(TrackedCheckpoint(**vars(record))) for record in step.checkpoints]
     return json.dumps(answers, allow_nan=False, ensure_ascii=False).encode()
 
 

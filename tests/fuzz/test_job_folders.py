@@ -10,16 +10,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from api.http.timestamps import log_time
+from api.http.timestamps import format_log_time
 from orchestrator.adapters.storage import logs
-from orchestrator.errors import Refused
-from orchestrator.services.jobs.results.files import JobFiles
+from orchestrator.errors import RefusedError
+from orchestrator.services.jobs.results.files import JobFileReader
 from orchestrator.services.jobs.results.metric_history import MetricHistory
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_json, seeded
-from workers.files.index import Index, Version
+from workers.files.index import FileVersion, MirrorIndex
 from workers.logs.timestamps import RECORD
 from workers.metrics import segment
-from workers.metrics.series import coarsen, from_values
+from workers.metrics.series import build_series, coarsen_series
 from workers.storage.folders import open_folder
 
 
@@ -33,7 +33,7 @@ def write_file(path: Path, data: bytes) -> None:
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 def test_metric_segments(tmp_path: Path, count: int) -> None:
     steps = np.arange(1.0, 17.0)
-    index, points = [["loss", 1, 8, 8]], segment._pack([coarsen(from_values(steps, steps, steps), 1)])
+    index, points = [["loss", 1, 8, 8]], segment._pack([coarsen_series(build_series(steps, steps, steps), 1)])
     history = MetricHistory(str(tmp_path))
     for seed in range(count):
         with seeded(seed) as rng:
@@ -47,11 +47,11 @@ def test_metric_segments(tmp_path: Path, count: int) -> None:
 @input_counts
 def test_file_indexes(tmp_path: Path, count: int) -> None:
     folder = open_folder(f"memory://{tmp_path.name}")
-    index = json.loads(Index((1, 0), {"work/a": Version((1, 0), 5, "a" * 32, 9, "b" * 16)}).dumps())
+    index = json.loads(MirrorIndex((1, 0), {"work/a": FileVersion((1, 0), 5, "a" * 32, 9, "b" * 16)}).dumps())
     honest = {"files": index, "outputs": {"files": [{"path": "a", "bytes": 9, "xxh3": "b" * 16}]}}
-    files = JobFiles("job-a", folder.url, ["model"])
+    files = JobFileReader("job-a", folder.url, ["model"])
     for seed in range(count):
-        with seeded(seed) as rng, contextlib.suppress(Refused):
+        with seeded(seed) as rng, contextlib.suppress(RefusedError):
             name, top = rng.choice([("files", "work"), ("outputs", "outputs")])
             folder.child(name).write("model.json", [mutate_json(honest[name], rng)])
             found = files.below(top)
@@ -69,7 +69,7 @@ def test_logs(tmp_path: Path, count: int) -> None:
             write_file(tmp_path / "logs/a1/g0/rank-0.log", data := mutate_bytes(text, rng))
             write_file(tmp_path / "logs/a1/g0/rank-0.log.times", mutate_bytes(times, rng))
             parts = logs.LogStore(str(tmp_path)).ranks(1, 0)[0]
-            start, _ = logs.tail(parts, 2, 1 << 20)
-            assert data.endswith(b"".join(logs.cut(logs.read(parts, start, 1 << 20).data, flush=True)))
-            for at in logs.times(parts, [1, 9, 17]):
-                log_time(at)
+            start, _ = logs.find_tail(parts, 2, 1 << 20)
+            assert data.endswith(b"".join(logs.split_lines(logs.read_log(parts, start, 1 << 20).data, flush=True)))
+            for at in logs.read_line_times(parts, [1, 9, 17]):
+                format_log_time(at)

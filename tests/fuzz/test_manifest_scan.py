@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import xxhash
 
-from keepstep.snapshot.formats.checkpoint_format import MANIFEST, FileEntry, Manifest, parse_manifest
+from keepstep.snapshot.formats.checkpoint_format import MANIFEST, CheckpointManifest, FileEntry, parse_manifest
 from keepstep.state.tree import StateError
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_value, seeded
 from workers.checkpoint import manifest_scan
@@ -30,7 +30,7 @@ def forge_manifest(body: Any, rng: random.Random) -> bytes:
     return b'{"xxh3":"%b","manifest":%b}\n' % (xxhash.xxh3_64_hexdigest(text).encode(), text)
 
 
-def scan(data: bytes, chunk_size: int) -> Manifest | None:
+def scan(data: bytes, chunk_size: int) -> CheckpointManifest | None:
     folder = PackedFolder("checkpoint", lambda *_: (io.BytesIO(data), 0, len(data)))
     with pytest.MonkeyPatch.context() as patch, contextlib.suppress(StateError):
         patch.setattr(manifest_scan, "LARGEST_PARSED", 0)
@@ -39,7 +39,7 @@ def scan(data: bytes, chunk_size: int) -> Manifest | None:
     return None
 
 
-def parse(data: bytes) -> Manifest | None:
+def parse(data: bytes) -> CheckpointManifest | None:
     """Return only the parts that a scan reads."""
     try:
         manifest = parse_manifest(data)

@@ -11,18 +11,18 @@ from pydantic import TypeAdapter
 
 from keepstep.protocol import messages
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.notes import NOTE_REASONS, notes
+from keepstep.protocol.notes import NOTE_REASONS, read_notes
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import _AT_METRICS, _AT_RING, _AT_TIMES, StatusPage
 from keepstep.rank.reporting.errors import read_error
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_json, seeded
 from tests.workers import make
-from workers.agent.ranks.rank_reports import Window
+from workers.agent.ranks.rank_reports import StepTimeWindow
 from workers.agent.ranks.watched_rank import WatchedRank
 from workers.contract.messages import GroupReport
-from workers.coordinator.decision_loop import Shell
+from workers.coordinator.decision_loop import CoordinatorCore
 from workers.launchers.launcher_link import read_report
-from workers.policy.model.group import Stage
+from workers.policy.model.group import CoordinatorState
 
 METRICS = [{"loss": 0.5, "lr": 0.001}, {"loss": 2}]
 
@@ -47,7 +47,7 @@ def write_status_page(path: Path) -> bytes:
 def test_status_pages(tmp_path: Path, count: int) -> None:
     path, reports = NodeFiles(tmp_path).status_page(0), TypeAdapter(GroupReport)
     honest = write_status_page(path)
-    group, order, ranks = make.group(Stage.TRAINING), make.order(), [make.rank(0, pid=None), make.rank(1)]
+    group, order, ranks = make.group(CoordinatorState.TRAINING), make.order(), [make.rank(0, pid=None), make.rank(1)]
     for seed in range(count):
         with seeded(seed) as rng, open(path, "r+b", buffering=0) as file:
             start = rng.choice([0, _AT_RING, _AT_TIMES + 128, _AT_METRICS])  # most of a page is empty
@@ -56,14 +56,14 @@ def test_status_pages(tmp_path: Path, count: int) -> None:
                 text = mutate_json(METRICS, rng)
                 start, piece = _AT_METRICS + 8, len(text).to_bytes(8, "little") + text
             file.write((honest[:start] + piece + honest[start + len(piece) :])[: len(honest)])
-            rank = WatchedRank(ranks[0], order, Window(), tmp_path, [])
-            rank.read_board()
+            rank = WatchedRank(ranks[0], order, StepTimeWindow(), tmp_path, [])
+            rank.read_status_page()
             try:
                 metrics = StatusPage.open(path).read().metrics
             except ValueError:
                 metrics = {}
             seen = make.look(replace(make.status(0, rank.report), metrics=metrics), make.status(1, ranks[1]))
-            coordinator = Shell(group.spec, 1, make.NOW)
+            coordinator = CoordinatorCore(group.spec, 1, make.NOW)
             coordinator.group, coordinator.term = group, 1
             coordinator.decide(seen, make.NOW)
             assert_storable(reports, coordinator.report(seen, make.NOW))
@@ -76,7 +76,7 @@ def test_notes(tmp_path: Path, count: int) -> None:
         with seeded(seed) as rng:
             path.unlink(missing_ok=True)
             path.write_bytes(mutate_json([0, rng.choice(["ColdStart", "ColdStart", "Preempting"]), "a text"], rng))
-            (note,) = notes(tmp_path, ()).values()
+            (note,) = read_notes(tmp_path, ()).values()
             assert note[1] in NOTE_REASONS
             assert abs(note[0]) < 2**63
             assert_storable(adapter, note)
@@ -101,8 +101,8 @@ def test_launcher_messages(count: int) -> None:
         messages.Exited(0, 9, 1.0, -9),
         messages.Killed(0, [9]),
     ]
-    adapters = {kind: TypeAdapter(kind) for kind in messages.Report.__subclasses__()}
+    adapters = {kind: TypeAdapter(kind) for kind in messages.LauncherReport.__subclasses__()}
     for seed in range(count):
         with seeded(seed) as rng:
-            report = read_report(mutate_json(json.loads(messages.encode(rng.choice(honest))), rng))
+            report = read_report(mutate_json(json.loads(messages.encode_message(rng.choice(honest))), rng))
             assert_storable(adapters[type(report)], report)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from keepstep.frameworks.registry import strategy_of
+from keepstep.frameworks.registry import find_strategy
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.disguises import choose_program
 from workers.network.tcp_ports import ReservedPorts
@@ -53,7 +53,7 @@ class Group:
     def start(self, program: str, *args: str, restore: dict[str, Any] | None = None) -> None:
         self.generation += 1
         env = CLEAN | QUIET | {"TMPDIR": str(self.shm)} | self.variables
-        peer_variables = strategy_of(env.get("KEEPSTEP_FRAMEWORK", "plain"), env.get("KEEPSTEP_STRATEGY")).peer_variables
+        peer_variables = find_strategy(env.get("KEEPSTEP_FRAMEWORK", "plain"), env.get("KEEPSTEP_STRATEGY")).peer_variables
         if peer_variables:
             master, *ports = self._ports.reserve(self.generation, "127.0.0.1", self.world_size + 1)
             env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(master)}

@@ -6,21 +6,21 @@ import json
 from pathlib import Path
 from typing import Any
 
-from keepstep.frameworks.plain import Plain
-from keepstep.protocol.notes import notes
+from keepstep.frameworks.plain import PlainAdapter
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
-from keepstep.snapshot.formats.slots import Part, headers
-from workers.checkpoint.catalog import stage
-from workers.checkpoint.writer import commit, write_share
+from keepstep.snapshot.formats.slots import SectionKind, iter_headers
+from workers.checkpoint.catalog import stage_checkpoint
+from workers.checkpoint.writer import commit_checkpoint, write_share
 
 
 def plain_run(shm: Path | None, **variables: str) -> Run:
     if shm is not None:
         StatusPage.create(shm / "board-0", 0, 0)
         variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"} | variables
-    return Run(read_environment(variables), Plain())
+    return Run(read_environment(variables), PlainAdapter())
 
 
 def resumed_run(shm: Path, step: int) -> Run:
@@ -28,12 +28,12 @@ def resumed_run(shm: Path, step: int) -> Run:
 
 
 def note_texts(shm: Path, reason: str) -> str:
-    return "\n".join(text for _, kind, text in notes(shm, ()).values() if kind == reason)
+    return "\n".join(text for _, kind, text in read_notes(shm, ()).values() if kind == reason)
 
 
-def flip_in_slot(shm: Path, rank: int, step: int, part: Part, at: int) -> None:
+def flip_in_slot(shm: Path, rank: int, step: int, part: SectionKind, at: int) -> None:
     """Flip a bit in byte ``at`` of a part's image. A negative ``at`` counts from the end of its description."""
-    ((path, header),) = ((path, header) for _, _, path, header in headers(shm, [rank]) if header.step == step)
+    ((path, header),) = ((path, header) for _, _, path, header in iter_headers(shm, [rank]) if header.step == step)
     image, text = header.sections(part)
     data = bytearray(path.read_bytes())
     data[(image.start if at >= 0 else text.stop) + at] ^= 1
@@ -43,13 +43,13 @@ def flip_in_slot(shm: Path, rank: int, step: int, part: Part, at: int) -> None:
 
 def store_checkpoint(shm: Path, storage: Path, step: int, ranks: int) -> str:
     share = write_share(shm, str(storage), step, 1, 0, 0, 1, list(range(ranks)))
-    return commit(str(storage), "job", 1, 0, step, ranks, [share], 0.0, 1.0).url
+    return commit_checkpoint(str(storage), "job", 1, 0, step, ranks, [share], 0.0, 1.0).url
 
 
 def staged(shm: Path, url: str, step: int, ranks: int) -> tuple[Path, dict[str, Any]]:
     """Return the shared memory of another node that has the checkpoint, and the order to restore it."""
     (folder := shm / f"for-{ranks}").mkdir()
-    assert stage(url, folder, "staged", list(range(ranks)), ranks) is None
+    assert stage_checkpoint(url, folder, "staged", list(range(ranks)), ranks) is None
     return folder, {"step": step, "source": "storage", "staged": "staged"}
 
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import numpy as np
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.slots import Header, Part, holdings, read_header, slot_path
+from keepstep.snapshot.formats.slots import SectionKind, SlotHeader, list_snapshots, read_header, slot_path
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_snapshot
 from tests.workers.make import group, look, spec, status
@@ -23,10 +23,10 @@ from tests.workers.replication.ports import listening
 from workers.agent.state.state_fetch import StateFetch
 from workers.contract.agent_messages import AgentStatus, RestoreOrder
 from workers.contract.group_spec import GroupSpec
-from workers.policy.model.group import Group, Stage
-from workers.policy.model.observation import AgentSeen, Observation
-from workers.policy.snapshots.restore_plan import plan_fetches, without_storage
-from workers.replication.copies import copies, keep_own
+from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.observation import AgentObservation, GroupObservation
+from workers.policy.snapshots.restore_plan import find_state_in_memory, plan_fetches
+from workers.replication.copies import list_copies, store_local_state
 
 PER_NODE = 2
 GENERATION = 3
@@ -47,7 +47,7 @@ def own(step: int, rank: int) -> dict[str, Any]:
 class Node:
     """``verifies``: it verifies its snapshots when ranks stop, as for small ones."""
 
-    def __init__(self, index: int, shm: Path, given: GroupSpec, port: InboxAddress) -> None:
+    def __init__(self, index: int, shm: Path, given: GroupSpec, port: PeerAddress) -> None:
         self.index, self.shm, self.port, self.verifies = index, shm, port, True
         self.adopt(given)
         self.writers: list[SnapshotWriter] = []
@@ -65,14 +65,14 @@ class Node:
             writer.write(step, shared(step), own(step, rank), pin)
 
     def status(self, **changes: Any) -> AgentStatus:
-        held = tuple(holdings(self.shm, self.ranks, self.verifies))
-        return status(self.index, holdings=held, copies=copies(self.shm), inbox=self.port, fetch=self.fetch.status, **changes)
+        held = tuple(list_snapshots(self.shm, self.ranks, self.verifies))
+        return status(self.index, holdings=held, copies=list_copies(self.shm), inbox=self.port, fetch=self.fetch.status, **changes)
 
-    def slot(self, rank: int, step: int) -> tuple[Path, Header]:
+    def slot(self, rank: int, step: int) -> tuple[Path, SlotHeader]:
         found = [(slot_path(self.shm, rank, n), read_header(slot_path(self.shm, rank, n))) for n in range(3)]
         return next((path, header) for path, header in found if header is not None and header.step == step)
 
-    def damage(self, rank: int, step: int, part: Part, path: Path | None = None) -> None:
+    def damage(self, rank: int, step: int, part: SectionKind, path: Path | None = None) -> None:
         slot, header = self.slot(rank, step) if path is None else (path, read_header(path))
         assert header is not None
         flip(slot, header.sections(part)[0].stop - 40)
@@ -124,11 +124,11 @@ def send_own(nodes: Sequence[Node], step: int) -> None:
     """Leave what the inboxes leave when ranks stop."""
     for node, following in zip(nodes, [*nodes[1:], nodes[0]], strict=True):
         for path, header in (node.slot(rank, step) for rank in node.ranks):
-            keep_own(following.shm, header, b"".join(path.read_bytes()[section] for section in header.own_sections()))
+            store_local_state(following.shm, header, b"".join(path.read_bytes()[section] for section in header.own_sections()))
 
 
-def seen_in(nodes: Sequence[Node], state: Group) -> Observation:
-    agents = {node.index: AgentSeen(node.index, node.status()) for node in nodes}
+def seen_in(nodes: Sequence[Node], state: Group) -> GroupObservation:
+    agents = {node.index: AgentObservation(node.index, node.status()) for node in nodes}
     return look(*map(agents.pop, state.spec.lineup), others=tuple(agents.values()))
 
 
@@ -149,8 +149,8 @@ async def fetch(nodes: Sequence[Node], state: Group) -> list[str]:
 
 def recover(nodes: Sequence[Node], state: Group | None = None) -> tuple[RestoreOrder | None, list[str]]:
     """Try the steps in the order of the rules. Return the one that all nodes have in the end, and why others failed."""
-    state, problems = state or group(Stage.LOCATING, given=nodes[0].spec), []
-    while (restore := without_storage(state, seen_in(nodes, state))) and restore.pending:
+    state, problems = state or group(CoordinatorState.LOCATING, given=nodes[0].spec), []
+    while (restore := find_state_in_memory(state, seen_in(nodes, state))) and restore.pending:
         if not (failed := asyncio.run(fetch(nodes, replace(state, restore=restore)))):
             break
         assert restore.step not in state.unfetched

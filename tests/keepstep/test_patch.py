@@ -10,17 +10,17 @@ from typing import Any
 import pytest
 
 import keepstep
-from keepstep.launcher.warm.rules import refusal
+from keepstep.launcher.warm.rules import find_refusal_reason
 from keepstep.patches import list_patches
-from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE, Patch, PatchMismatch
+from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE, LibraryPatch, PatchMismatch
 from orchestrator.core.spec.job_spec import JobSpec
 from tests.keepstep.local_runs import note_texts
 from tests.private_names import find_private_names
 
 
 @pytest.fixture
-def optional() -> Patch:
-    return Patch("library.doubling", "double results", optional=True)
+def optional() -> LibraryPatch:
+    return LibraryPatch("library.doubling", "double results", optional=True)
 
 
 def double(original: Any, *args: Any) -> Any:
@@ -36,12 +36,12 @@ def test_each_patch_has_its_own_name_and_a_reason() -> None:
 @pytest.mark.parametrize("missing", ["other", "loop.other", "fit(model, other)", "loop(model)"])
 def test_a_check_names_what_is_missing(missing: str) -> None:
     trainer = SimpleNamespace(fit=lambda model, data: None, loop=SimpleNamespace(step=None))
-    patch = Patch("pytest.fit", "train", {"Trainer": f"fit(data, model) loop.step {missing}"})
+    patch = LibraryPatch("pytest.fit", "train", {"Trainer": f"fit(data, model) loop.step {missing}"})
     with pytest.raises(PatchMismatch, match=re.escape(f"pytest {pytest.__version__} has no Trainer.{missing}")):
         patch.check(Trainer=trainer)
 
 
-def test_methods_keep_their_kind_and_are_put_back(optional: Patch) -> None:
+def test_methods_keep_their_kind_and_are_put_back(optional: LibraryPatch) -> None:
     base = type("A", (), {"plain": lambda self: "p", "static": staticmethod(lambda: "s"), "named": classmethod(lambda kind: kind.__name__)})
     owner = type("B", (base,), {})
     child = type("C", (owner,), {})()
@@ -50,23 +50,23 @@ def test_methods_keep_their_kind_and_are_put_back(optional: Patch) -> None:
     assert not vars(owner).keys() & {"plain", "static", "named"}
 
 
-def test_undoing_keeps_what_the_script_has_set(optional: Patch) -> None:
+def test_undoing_keeps_what_the_script_has_set(optional: LibraryPatch) -> None:
     owner = SimpleNamespace(first=1, second=1)
     with optional.replace(owner, first=2, second=2):
         owner.second = 3
     assert (owner.first, owner.second) == (1, 3)
 
 
-def test_a_patch_applies_whole_or_not_at_all(optional: Patch) -> None:
+def test_a_patch_applies_whole_or_not_at_all(optional: LibraryPatch) -> None:
     owner = SimpleNamespace(size=len)
     with pytest.raises(PatchMismatch, match="has no other"):
-        Patch("library.required", "resume").wrap(owner, size=double, other=double)
+        LibraryPatch("library.required", "resume").wrap(owner, size=double, other=double)
     optional.replace(owner, size=None, __class__=None)
     assert (owner.size, optional.is_on) == (len, False)
 
 
 @pytest.mark.parametrize("wrapper", [lambda: None, lambda original: original().missing], ids=["before the call", "after it"])
-def test_a_failed_wrapper_calls_the_original_once(optional: Patch, wrapper: Any, shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_wrapper_calls_the_original_once(optional: LibraryPatch, wrapper: Any, shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_SHM", str(shm))
     owner = SimpleNamespace(take=[1, 2, 3].pop)
     optional.wrap(owner, take=wrapper)
@@ -74,7 +74,7 @@ def test_a_failed_wrapper_calls_the_original_once(optional: Patch, wrapper: Any,
     assert "cannot double results, because its patch library.doubling failed" in note_texts(shm, "UntestedVersion")
 
 
-def test_an_error_of_the_original_is_not_the_patchs_fault(optional: Patch) -> None:
+def test_an_error_of_the_original_is_not_the_patchs_fault(optional: LibraryPatch) -> None:
     owner = SimpleNamespace(take=[].pop)
     optional.wrap(owner, take=double)
     with pytest.raises(IndexError):
@@ -82,21 +82,21 @@ def test_an_error_of_the_original_is_not_the_patchs_fault(optional: Patch) -> No
     assert optional.is_on
 
 
-def test_one_variable_turns_off_only_optional_patches(optional: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_variable_turns_off_only_optional_patches(optional: LibraryPatch, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(OPTIONAL_PATCHES_VARIABLE, "0")
     owner = SimpleNamespace(first=len, second=len)
     optional.wrap(owner, first=double)
-    Patch("library.required", "resume").wrap(owner, second=double)
+    LibraryPatch("library.required", "resume").wrap(owner, second=double)
     assert (owner.first, owner.second("a")) == (len, 2)
 
 
 def test_a_job_without_optional_patches_gets_no_warm_launcher() -> None:
     job = JobSpec(name="a", framework="pytorch", command=["x"], env={OPTIONAL_PATCHES_VARIABLE: 0, "OMP_NUM_THREADS": 1})
-    assert OPTIONAL_PATCHES_VARIABLE in refusal(job.env, {})
+    assert OPTIONAL_PATCHES_VARIABLE in find_refusal_reason(job.env, {})
 
 
 @pytest.mark.slow
-def test_a_wrapper_breaks_no_compiled_graph(optional: Patch) -> None:
+def test_a_wrapper_breaks_no_compiled_graph(optional: LibraryPatch) -> None:
     import torch
 
     owner = SimpleNamespace(increase=lambda x: x + 1)

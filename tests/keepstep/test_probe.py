@@ -11,10 +11,19 @@ from typing import Any
 import numpy as np
 import pytest
 
-from keepstep.frameworks.base import Prepared
+from keepstep.frameworks.base import PreparedAllReduce
 from keepstep.probe.files import measure_files
 from keepstep.probe.network import measure_network
-from keepstep.protocol.trial_facts import FACTS_MARK, PROBE_MARK, Probe, TrialFacts, combine_probes, read_facts, read_probe, to_line
+from keepstep.protocol.trial_facts import (
+    FACTS_MARK,
+    PROBE_MARK,
+    PreflightProbe,
+    TrialFacts,
+    combine_probes,
+    format_log_line,
+    read_facts,
+    read_probe,
+)
 from keepstep.system.free_memory import free_bytes
 from tests.keepstep.warm import Warm
 from tests.machine_speed import limit_cpu_time
@@ -51,8 +60,10 @@ def test_a_slow_link_gets_no_large_exchange(monkeypatch: pytest.MonkeyPatch) -> 
     exchanges_s: list[float] = []
     monkeypatch.setattr("keepstep.probe.network.perf_counter", lambda: sum(exchanges_s))
 
-    def over_the_link(values: Any) -> Prepared:
-        return Prepared(lambda: exchanges_s.append(0.02 + values.nbytes * 1.5 / 2.5e6), lambda _: np.tile(values[: len(values) // 4], 4))
+    def over_the_link(values: Any) -> PreparedAllReduce:
+        return PreparedAllReduce(
+            lambda: exchanges_s.append(0.02 + values.nbytes * 1.5 / 2.5e6), lambda _: np.tile(values[: len(values) // 4], 4)
+        )
 
     assert measure_network(over_the_link, 0, 4) == pytest.approx((0.02, 2.5e6), rel=0.01)
     assert sum(exchanges_s) < 6
@@ -61,8 +72,8 @@ def test_a_slow_link_gets_no_large_exchange(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize(("nodes", "least"), [(2, 5), (3, None)])
 def test_the_least_free_memory_counts_if_all_nodes_report(nodes: int, least: int | None) -> None:
     free = {(0, 2): 1, (1, 0): 7, (1, 2): 5}
-    logs = {key: to_line(Probe(nodes=1, files=key[1], shared_memory_free_bytes=value)) for key, value in free.items()}
-    assert combine_probes(logs, nodes) == Probe(nodes=2, files=0, shared_memory_free_bytes=least)
+    logs = {key: format_log_line(PreflightProbe(nodes=1, files=key[1], shared_memory_free_bytes=value)) for key, value in free.items()}
+    assert combine_probes(logs, nodes) == PreflightProbe(nodes=2, files=0, shared_memory_free_bytes=least)
 
 
 def test_only_data_counts_and_each_file_once(tmp_path: Path) -> None:
@@ -77,12 +88,15 @@ def test_only_data_counts_and_each_file_once(tmp_path: Path) -> None:
     probe = measure_files(tmp_path / "work")
     assert (probe.files, probe.total_bytes, probe.median_file_bytes, probe.walk_complete) == (3, 430, 20, True)
     assert probe.read_bytes_per_second == pytest.approx((probe.read_files_per_second or 0) * 430 / 3)
-    assert measure_files(tmp_path / "work", walk_s=0) == Probe(files=0, total_bytes=0, walk_complete=False)
+    assert measure_files(tmp_path / "work", walk_s=0) == PreflightProbe(files=0, total_bytes=0, walk_complete=False)
 
 
 def test_the_last_whole_record_counts() -> None:
-    facts, probe = TrialFacts(1, 2, 3), Probe(ranks=2, latency_seconds=0.5, files=0, walk_complete=True)
-    log = f"{to_line(TrialFacts(9))}50%|###{to_line(facts).strip()} it/s\r{to_line(probe)}{to_line(facts)[:30]}{to_line(probe)[:30]}"
+    facts, probe = TrialFacts(1, 2, 3), PreflightProbe(ranks=2, latency_seconds=0.5, files=0, walk_complete=True)
+    log = (
+        f"{format_log_line(TrialFacts(9))}50%|###{format_log_line(facts).strip()} "
+        f"it/s\r{format_log_line(probe)}{format_log_line(facts)[:30]}{format_log_line(probe)[:30]}"
+    )
     assert (read_facts(log), read_probe(log)) == (facts, probe)
 
 
@@ -92,7 +106,7 @@ def test_implausible_values_are_unknown(value: str) -> None:
         return "{" + ",".join(f"{json.dumps(field.name)}:{value}" for field in fields(kind) if field.name != "walk_complete") + "}"
 
     assert read_facts(FACTS_MARK + record(TrialFacts)) == TrialFacts()
-    assert read_probe(PROBE_MARK + record(Probe)) == Probe()
+    assert read_probe(PROBE_MARK + record(PreflightProbe)) == PreflightProbe()
 
 
 @pytest.mark.slow

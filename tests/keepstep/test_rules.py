@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.common.network.agreement import LAG_STEPS, Agreement, LocalStore
-from keepstep.snapshot.formats.checkpoint_format import age_key, folder_name, parse_name
-from keepstep.snapshot.writing.interval import SnapshotInterval, decides_at, smallest_interval
+from keepstep.common.network.agreement import LAG_STEPS, LocalStore, RankAgreement
+from keepstep.snapshot.formats.checkpoint_format import age_key, folder_name, parse_folder_name
+from keepstep.snapshot.writing.interval import SnapshotInterval, is_decision_step, smallest_interval
 from workers.policy.checkpoints.interval import FIRST_S, LEAST_S, MOST_S, PRIOR_S, auto_interval, mean_time_between_failures
-from workers.policy.checkpoints.retention import to_remove
+from workers.policy.checkpoints.retention import select_removable
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ from workers.policy.checkpoints.retention import to_remove
     ],
 )
 def test_retention(newest_first: str, keep: int, verified: str, in_use: str, removed: str) -> None:
-    assert to_remove(list(newest_first), keep, set(verified), set(in_use)) == list(removed)
+    assert select_removable(list(newest_first), keep, set(verified), set(in_use)) == list(removed)
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,7 @@ def test_retention(newest_first: str, keep: int, verified: str, in_use: str, rem
     ],
 )
 def test_retention_counts_only_intact_checkpoints(damaged: str, keep: int, removed: str) -> None:
-    assert to_remove(list("fedcba"), keep, {"f"}, set(), set(damaged)) == list(removed)
+    assert select_removable(list("fedcba"), keep, {"f"}, set(), set(damaged)) == list(removed)
 
 
 @pytest.mark.parametrize(
@@ -142,12 +142,12 @@ def test_one_slow_step_does_not_change_the_interval() -> None:
 
 
 def test_decisions_come_early_and_then_rarely() -> None:
-    assert [s for s in range(1, 200) if decides_at(s)] == [8, 16, 32, 64, 128, 192]
+    assert [s for s in range(1, 200) if is_decision_step(s)] == [8, 16, 32, 64, 128, 192]
 
 
 def test_ranks_take_rank_zeros_interval_at_the_same_step() -> None:
     store = LocalStore()
-    leader, other = Agreement(store, 0, 2), Agreement(store, 1, 2)
+    leader, other = RankAgreement(store, 0, 2), RankAgreement(store, 1, 2)
     other.post_interval(8, 64)  # its own view does not count
     assert other.interval(8) is None
     leader.post_interval(8, 4)
@@ -156,13 +156,13 @@ def test_ranks_take_rank_zeros_interval_at_the_same_step() -> None:
 
 def test_ranks_stop_after_the_same_step() -> None:
     store = LocalStore()
-    leader, other = Agreement(store, 0, 2), Agreement(store, 1, 2)
+    leader, other = RankAgreement(store, 0, 2), RankAgreement(store, 1, 2)
     other.agree_on_stop(11, 0.5)
     assert other.stop_at is None  # rank 0 has not said yet
     leader.agree_on_stop(10, 0.5)
     other.agree_on_stop(12, 0.5)
     assert leader.stop_at == other.stop_at == 10 + LAG_STEPS
-    fast = Agreement(LocalStore(), 0, 2)
+    fast = RankAgreement(LocalStore(), 0, 2)
     fast.agree_on_stop(10, 0.01)
     assert fast.stop_at == 110  # 1 s for all signals to arrive
 
@@ -170,7 +170,7 @@ def test_ranks_stop_after_the_same_step() -> None:
 @pytest.mark.parametrize("planted", ["4", "4 ", "x", "", "-1 0", "9" * 5000, "4 " + "0" * 32, "²"])
 def test_what_a_stranger_writes_into_the_store_counts_as_not_there(planted: str) -> None:
     store = LocalStore()
-    leader, other = Agreement(store, 0, 2, "secret"), Agreement(store, 1, 2, "secret")
+    leader, other = RankAgreement(store, 0, 2, "secret"), RankAgreement(store, 1, 2, "secret")
     store.set("keepstep/every/8", planted)
     store.set("keepstep/stop", planted)
     other.agree_on_stop(11, 0.5)
@@ -183,10 +183,10 @@ def test_what_a_stranger_writes_into_the_store_counts_as_not_there(planted: str)
 
 def test_a_post_counts_only_for_its_question_and_its_generation() -> None:
     store = LocalStore()
-    Agreement(store, 0, 2, "secret/1").post_interval(8, 4)
-    assert Agreement(store, 1, 2, "secret/2").interval(8) is None
+    RankAgreement(store, 0, 2, "secret/1").post_interval(8, 4)
+    assert RankAgreement(store, 1, 2, "secret/2").interval(8) is None
     store.set("keepstep/every/16", store.compare_set("keepstep/every/8", "", "").decode())
-    assert Agreement(store, 1, 2, "secret/1").interval(16) is None
+    assert RankAgreement(store, 1, 2, "secret/1").interval(16) is None
 
 
 def test_ranks_keep_their_interval_when_the_store_has_ended() -> None:
@@ -197,22 +197,22 @@ def test_ranks_keep_their_interval_when_the_store_has_ended() -> None:
             asked.append(key)
             raise RuntimeError("Broken pipe")
 
-    rank = Agreement(Ended(), 1, 2)
+    rank = RankAgreement(Ended(), 1, 2)
     assert (rank.interval(8), rank.interval(8)) == (None, None)
     assert len(asked) == 1  # torch prints a stack at each try
 
 
 def test_alone_stops_at_once() -> None:
-    alone = Agreement(None, 0, 1)
+    alone = RankAgreement(None, 0, 1)
     alone.agree_on_stop(10, 0.5)
     assert alone.stop_at == 10
 
 
 def test_names() -> None:
     assert folder_name(7, 2, 11) == "step-000000000007.a2.g11"
-    assert parse_name("step-000000000007.a2.g11") == (7, 2, 11)
+    assert parse_folder_name("step-000000000007.a2.g11") == (7, 2, 11)
     for foreign in ("step-7.a2.g11", "latest", "step-000000000007.a2.g11.tmp", ".step-000000000007.a2.g11"):
-        assert parse_name(foreign) is None
+        assert parse_folder_name(foreign) is None
 
 
 def test_a_fenced_attempts_late_commit_is_not_the_newest() -> None:

@@ -18,18 +18,18 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.common.network.agreement import Agreement, LocalStore
+from keepstep.common.network.agreement import LocalStore, RankAgreement
 from keepstep.data import Batches
-from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.pytorch.adapter import Torch
+from keepstep.frameworks.plain import PlainAdapter
+from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.protocol.rank_config import BadEnvironment, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.formats.slots import list_snapshots
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import plain_run, resumed_run
-from workers.checkpoint.catalog import catalog
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.catalog import list_checkpoints
+from workers.checkpoint.writer import commit_checkpoint, write_share
 
 
 def test_a_tree_is_returned_and_passed_on(shm: Path) -> None:
@@ -168,8 +168,8 @@ def test_a_checkpoint_records_whether_its_metrics_were_finite(shm: Path, tmp_pat
         run.step(loss=loss)
         if run.steps in (3, 4, 5):
             share = write_share(shm, str(tmp_path), run.steps, 1, 0, 0, 1, [0])
-            commit(str(tmp_path), "job", 1, 0, run.steps, 1, [share], 0.0, 1.0)
-    assert [(c.step, c.finite) for c in catalog(str(tmp_path))] == [(5, True), (4, False), (3, True)]
+            commit_checkpoint(str(tmp_path), "job", 1, 0, run.steps, 1, [share], 0.0, 1.0)
+    assert [(c.step, c.finite) for c in list_checkpoints(str(tmp_path))] == [(5, True), (4, False), (3, True)]
 
 
 @pytest.mark.parametrize("loss", ["nan", "1.5", b"1"])
@@ -202,21 +202,21 @@ def test_a_restart_keeps_the_interval_that_rank_0_confirms(
     monkeypatch.setenv("KEEPSTEP_STAGE", "same in both runs")
     variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "auto", "KEEPSTEP_RANK": "1", "KEEPSTEP_WORLD_SIZE": "2"}
     for restore, posted, last in ((None, (8, 5), 15), ({"step": 15, "source": "memory"}, (16, confirmed), 25)):
-        framework = Plain()
+        framework = PlainAdapter()
         framework.store = LocalStore()
-        Agreement(framework.store, 0, 2, "/0").post_interval(*posted)
+        RankAgreement(framework.store, 0, 2, "/0").post_interval(*posted)
         StatusPage.create(shm / "board-1", 0, 0)
         run = Run(read_environment(variables | {"KEEPSTEP_RESTORE": json.dumps(restore)}), framework)
         run.restore(state=np.zeros(3))
         taken = []
         while run.steps < last:
             run.step()
-            taken += [h.step for h in holdings(shm, [1], verify=False) if h.step == run.steps]
+            taken += [h.step for h in list_snapshots(shm, [1], verify=False) if h.step == run.steps]
     assert taken == expected
 
 
 def test_an_interval_that_is_posted_late_counts_from_then_on(shm: Path) -> None:
-    framework = Plain()
+    framework = PlainAdapter()
     framework.store = LocalStore()
     StatusPage.create(shm / "board-1", 0, 0)
     variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "auto", "KEEPSTEP_RANK": "1", "KEEPSTEP_WORLD_SIZE": "2"}
@@ -225,9 +225,9 @@ def test_an_interval_that_is_posted_late_counts_from_then_on(shm: Path) -> None:
     taken = []
     for step in range(1, 25):
         if step == 13:
-            Agreement(framework.store, 0, 2, "/0").post_interval(8, 5)
+            RankAgreement(framework.store, 0, 2, "/0").post_interval(8, 5)
         run.step()
-        taken += [h.step for h in holdings(shm, [1], verify=False) if h.step == step]
+        taken += [h.step for h in list_snapshots(shm, [1], verify=False) if h.step == step]
     assert taken == [*range(1, 13), 15, 20]
 
 
@@ -269,7 +269,7 @@ def ending(shm: Path) -> tuple[Run, Batches]:
 
 
 def kept(shm: Path) -> int:
-    return max(holding.step for holding in holdings(shm, [0], verify=True))
+    return max(holding.step for holding in list_snapshots(shm, [0], verify=True))
 
 
 def test_the_end_keeps_the_last_step(shm: Path) -> None:
@@ -314,7 +314,7 @@ def test_a_torch_step_that_never_ended_is_not_kept(shm: Path, end: str) -> None:
         StatusPage.create(shm / "board-0", 0, 0)
         variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "2"}
         environment = read_environment(variables)
-        run = Run(environment, Torch(environment.place, launched=False))
+        run = Run(environment, TorchAdapter(environment.place, launched=False))
         run.restore(model=model, optimizer=optimizer, loader=loader)
         batches = iter(loader)
         for _ in range(3):

@@ -13,9 +13,19 @@ from typing import Any
 
 from torch.distributed import TCPStore
 
-from keepstep.frameworks.registry import strategy_of
+from keepstep.frameworks.registry import find_strategy
 from keepstep.launcher.launcher import launcher_arguments
-from keepstep.protocol.messages import MESSAGE_BYTES, Exited, Kill, LauncherConfig, Ready, Report, StartRank, decode, encode
+from keepstep.protocol.messages import (
+    MESSAGE_BYTES,
+    Exited,
+    Kill,
+    LauncherConfig,
+    LauncherReport,
+    Ready,
+    StartRank,
+    decode_message,
+    encode_message,
+)
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.disguises import choose_program
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, lines
@@ -34,13 +44,13 @@ class Warm:
         self.link.settimeout(120)
         config = home / "launcher.json"
         command = ["python", str(PROGRAMS / script)]
-        config.write_bytes(encode(LauncherConfig(framework, command, str(home), str(home))))
+        config.write_bytes(encode_message(LauncherConfig(framework, command, str(home), str(home))))
         arguments = NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), config))
         self.tmp = tempfile.TemporaryDirectory(prefix="keepstep-test-")  # a short path, for sockets
         env = CLEAN | QUIET | {"TMPDIR": self.tmp.name} | variables
         self.process = subprocess.Popen(arguments, pass_fds=[theirs.fileno()], cwd=home, env=env, start_new_session=True)
         theirs.close()
-        assert decode(self.link.recv(MESSAGE_BYTES), Ready).problem is None
+        assert decode_message(self.link.recv(MESSAGE_BYTES), Ready).problem is None
         self.generation = -1
         self._store: Any = None
 
@@ -62,17 +72,17 @@ class Warm:
                 env |= {"KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_SHM": str(shm), "KEEPSTEP_GENERATION": str(self.generation)}
                 env |= {"KEEPSTEP_RESTORE": json.dumps(restore)}
                 StatusPage.create(shm / f"board-{rank}", self.generation, 0)
-            if peer_variables := strategy_of(self.framework, variables.get("KEEPSTEP_STRATEGY")).peer_variables:
+            if peer_variables := find_strategy(self.framework, variables.get("KEEPSTEP_STRATEGY")).peer_variables:
                 master, *ports = self._ports.reserve(self.generation, "127.0.0.1", world_size + 1)
                 env |= {"MASTER_PORT": str(master)} | peer_variables([f"127.0.0.1:{port}" for port in ports], rank, ())
             self._fork(rank, env | variables)
         codes: dict[int, int] = {}
         while len(codes) < world_size:
-            message = decode(self.link.recv(MESSAGE_BYTES), Report)
+            message = decode_message(self.link.recv(MESSAGE_BYTES), LauncherReport)
             if isinstance(message, Exited):
                 codes[message.rank] = message.code
                 if message.code < 0 and len(codes) < world_size and expected[message.rank] < 0:
-                    self.link.send(encode(Kill(self.generation)))
+                    self.link.send(encode_message(Kill(self.generation)))
         texts = [self.text(rank) for rank in range(world_size)]
         assert [codes[rank] for rank in range(world_size)] == list(expected), "\n".join(text[-3000:] for text in texts)
         return [lines(text) for text in texts]
@@ -85,7 +95,7 @@ class Warm:
         self._log(rank).unlink(missing_ok=True)
         log = os.open(self._log(rank), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         order = StartRank(rank, self.generation, env)
-        socket.send_fds(self.link, [encode(order)], [log])
+        socket.send_fds(self.link, [encode_message(order)], [log])
         os.close(log)
 
     def text(self, rank: int) -> str:

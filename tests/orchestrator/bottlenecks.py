@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from keepstep.protocol.report import StepTimes
-from orchestrator.core.insights.bottleneck import Bottleneck, find_bottleneck
+from orchestrator.core.insights.bottleneck import BottleneckVerdict, find_bottleneck
 from orchestrator.core.model.entities import Attempt
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.messages import RankReport, RankState
 
 
-def bottleneck_for(*times: StepTimes | None, framework: str = "pytorch") -> Bottleneck:
+def bottleneck_for(*times: StepTimes | None, framework: str = "pytorch") -> BottleneckVerdict:
     ranks = tuple(RankReport(n, n, "id", 0, 0, 1, RankState.RUNNING, node_name=f"gpu-{n}", recent_times=t) for n, t in enumerate(times))
     spec = JobSpec.model_validate({"name": "job", "framework": framework, "command": ("python", "train.py")})
     return find_bottleneck(Attempt("job", 1, AttemptState.ACTIVE, (), 1, 0, 1, 0.0, ranks=ranks), spec)

@@ -15,22 +15,22 @@ from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.workloads import Rules
+from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.loop.cost_pass import CostPass
-from orchestrator.loop.experiment_loop import SetLoop
+from orchestrator.loop.experiment_loop import ExperimentLoop
 from orchestrator.loop.reconciler import Reconciler
-from orchestrator.services.jobs.checkpoint_inventory import Inventory
+from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from orchestrator.services.jobs.deletion import DeletionService
 from orchestrator.services.jobs.drills import DrillService
 from orchestrator.services.jobs.inputs import InputChecks
 from orchestrator.services.jobs.planning import JobPlanner
 from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.results.costs import Costs
-from orchestrator.services.jobs.results.measurements import Measurements
-from orchestrator.services.jobs.service import Service
+from orchestrator.services.jobs.results.costs import CostService
+from orchestrator.services.jobs.results.measurements import MeasurementReader
+from orchestrator.services.jobs.service import JobService
 from orchestrator.services.jobs.submission import SubmissionService
 from orchestrator.services.jobs.validation import SpecValidator
-from orchestrator.services.observer import Observer
+from orchestrator.services.observer import ClusterObserver
 from orchestrator.services.secrets import JobSecrets
 from tests.orchestrator.make import ROOTS, spec
 from tests.simulation.clock import Dice, SimClock, at_once
@@ -48,15 +48,15 @@ class Place:
         self.store, self.clock, self.wake = store, SimClock(), threading.Event()
         self.cluster = SimCluster(self.clock, Dice(1, faults=False), nodes=1)
         self.secrets = JobSecrets(store, FernetVault(lambda make: (KEY,)))
-        self.inventory = Inventory(store, self.cluster.storage, lambda job: job.id)
-        self.costs, self.folder = Costs(store, self.clock, prices), folder
+        self.inventory = InventoryUpdater(store, self.cluster.storage, lambda job: job.id)
+        self.costs, self.folder = CostService(store, self.clock, prices), folder
         stored = StoredCheckpoints()
         references = DataReferences(store, ROOTS)
 
         def folder_of(job: Job) -> str:
             return str(folder / job.id)
 
-        self.service = Service(store, self.clock, self.wake, self.secrets, self.costs, stored, folder_of)
+        self.service = JobService(store, self.clock, self.wake, self.secrets, self.costs, stored, folder_of)
         self.validator = SpecValidator(
             store,
             self.clock,
@@ -71,18 +71,18 @@ class Place:
         self.submission = SubmissionService(
             self.service, self.validator, store, self.clock, self.wake, secrets=self.secrets, inventory=self.inventory
         )
-        observer = Observer(store, self.cluster, self.cluster, self.secrets, Rules(), self.clock, folder_of)
+        observer = ClusterObserver(store, self.cluster, self.cluster, self.secrets, SchedulerConfig(), self.clock, folder_of)
         self.planner = JobPlanner(self.validator, observer, store, self.clock)
         self.deletion = DeletionService(self.service, references, store, self.clock, stored, folder_of)
         self.drills = DrillService(self.service, references, store, self.clock, self.cluster, self.wake)
         self.lease = leading(SqlLeases(store._engine), self.wake)
-        self.measurements = Measurements(store, self.costs, folder_of)
+        self.measurements = MeasurementReader(store, self.costs, folder_of)
         self.restart()
 
     def restart(self) -> None:
         """Forget what the loops keep in memory."""
         self.loop = self.reconciler()
-        self.sets = SetLoop(
+        self.sets = ExperimentLoop(
             self.store, self.service, self.drills, self.measurements, self.costs, self.clock, lambda: self.lease.fence, self.wake
         )
 

@@ -5,32 +5,32 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from orchestrator.core.actions import Action, CreateGroup, EndGroup, JobStep, RemoveGroup
+from orchestrator.core.actions import CreateGroup, EndGroup, JobUpdate, ReconcilerAction, RemoveGroup
 from orchestrator.core.lifecycle.transitions import decide_job
-from orchestrator.core.model.entities import Attempt, GroupView, Job, Node, World
+from orchestrator.core.model.entities import Attempt, ClusterView, GroupView, Job, Node
 from orchestrator.core.model.resources import CPUS, GPUS, MEMORY
-from orchestrator.core.model.states import AttemptState, Desired
+from orchestrator.core.model.states import AttemptState, DesiredJobState
 from orchestrator.core.model.states import AttemptState as A
 from orchestrator.core.model.states import JobState as S
 from orchestrator.core.placement.queue import decide_queue
-from orchestrator.core.scheduling.pool import NodeRoom
+from orchestrator.core.scheduling.pool import NodeCapacity
 from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, node, seen
 from workers.contract.messages import GroupPhase, NodePlace, Outcome
 
-CANCEL = {"desired": Desired.CANCEL, "attempt": 1}
+CANCEL = {"desired": DesiredJobState.CANCEL, "attempt": 1}
 GONE = absent(for_s=3.0)
 REMOVE, END = RemoveGroup("job-aaaaaaaaaaaa", 1), EndGroup("job-aaaaaaaaaaaa", 1, 30, save=True)
 END_TO_RESUME = EndGroup("job-aaaaaaaaaaaa", 1, 30, save=True, will_resume=True)
-SUSPEND = {"desired": Desired.SUSPEND, "attempt": 1}
+SUSPEND = {"desired": DesiredJobState.SUSPEND, "attempt": 1}
 HALFWAY = attempt(A.ENDING, reason="SuspendRequested")
 
 
-def look(job: Job, attempt: Attempt | None, view: GroupView | None, removed: bool = False, now: float = NOW) -> JobStep:
+def look(job: Job, attempt: Attempt | None, view: GroupView | None, removed: bool = False, now: float = NOW) -> JobUpdate:
     return decide_job(job, attempt, view, removed, now, ROOTS)
 
 
-def short(step: JobStep) -> tuple[Any, ...]:
-    actions: tuple[Action | str, ...] = tuple("create" if isinstance(a, CreateGroup) else a for a in step.actions)
+def short(step: JobUpdate) -> tuple[Any, ...]:
+    actions: tuple[ReconcilerAction | str, ...] = tuple("create" if isinstance(a, CreateGroup) else a for a in step.actions)
     return (step.job.state, step.job.reason, step.attempt.state if step.attempt else None, *actions)
 
 
@@ -42,14 +42,14 @@ def ended(outcome: Outcome, **changes: Any) -> GroupView:
     return seen(GroupPhase.ENDED, outcome=outcome, **{"reason": "Completed", "ended_at": NOW - 5, **changes})
 
 
-def answers_on(jobs: Sequence[Job], nodes: Sequence[NodeRoom] | None, avoided: Iterable[str] = ()) -> dict[str, Any]:
+def answers_on(jobs: Sequence[Job], nodes: Sequence[NodeCapacity] | None, avoided: Iterable[str] = ()) -> dict[str, Any]:
     """Return the scheduler's answers on nodes without jobs of ours. The job "a" has lost an attempt on the ``avoided`` nodes."""
     made = None if nodes is None else tuple(map(_node, nodes))
     lost = attempt(AttemptState.ENDED, job_id="a", outcome=Outcome.LOST, nodes=tuple(NodePlace(0, name) for name in avoided))
-    answers = decide_queue(World(tuple(jobs), {"a": lost}, {}, made), jobs, NOW).answers
+    answers = decide_queue(ClusterView(tuple(jobs), {"a": lost}, {}, made), jobs, NOW).answers
     return {one.id: answers[one.id] for one in jobs}
 
 
-def _node(room: NodeRoom) -> Node:
+def _node(room: NodeCapacity) -> Node:
     total, free = room.total, room.free
     return node(room.id, total[CPUS], int(total[GPUS]), total[MEMORY], free_cpus=free[CPUS], free_gpus=free[GPUS], labels=room.labels)

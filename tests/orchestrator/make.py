@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from orchestrator.core.lifecycle.group_spec import Roots
-from orchestrator.core.model.absence import Absence, Missing
-from orchestrator.core.model.entities import Attempt, GroupView, Job, Node, NodeState, Presence
+from orchestrator.core.lifecycle.group_spec import StorageLayout
+from orchestrator.core.model.absence import AbsenceKind, GroupAbsence
+from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Job, Node, NodeState
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.principal import first_admin
@@ -14,12 +14,12 @@ from workers.contract.messages import GroupPhase, GroupReport, NodePlace
 
 NOW = 1_800_000_000.0
 ANN = first_admin("ann")
-ROOTS = Roots("/storage/jobs", "/storage/bundles")
-SILENT, UNKNOWN = GroupView(Presence.SILENT), GroupView(Presence.UNKNOWN)
+ROOTS = StorageLayout("/storage/jobs", "/storage/bundles")
+SILENT, UNKNOWN = GroupView(GroupPresence.SILENT), GroupView(GroupPresence.UNKNOWN)
 
 
-def absent(missing: Missing = Missing.GROUP, for_s: float = 0.0) -> GroupView:
-    return GroupView(Presence.ABSENT, absence=Absence(missing, for_s))
+def absent(missing: AbsenceKind = AbsenceKind.GROUP, for_s: float = 0.0) -> GroupView:
+    return GroupView(GroupPresence.ABSENT, absence=GroupAbsence(missing, for_s))
 
 
 ABSENT = absent()
@@ -46,7 +46,7 @@ def report(phase: GroupPhase = GroupPhase.RUNNING, version: int = 5, **changes: 
 
 
 def seen(phase: GroupPhase = GroupPhase.RUNNING, **changes: Any) -> GroupView:
-    return GroupView(Presence.PRESENT, report(phase, **changes))
+    return GroupView(GroupPresence.PRESENT, report(phase, **changes))
 
 
 def node(id: str, cpus: float = 2, gpus: int = 0, memory_gb: float = 8, state: NodeState = NodeState.READY, **changes: Any) -> Node:

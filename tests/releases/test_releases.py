@@ -14,7 +14,7 @@ import keepstep
 from orchestrator import backups, maintenance
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.location_check import require_home
-from orchestrator.settings import Settings
+from orchestrator.settings import ServerSettings
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.orchestrator.adapters.db.conftest import PostgresServer, postgres  # noqa: F401, a fixture for here too
 from tests.releases.record import KEY, MIGRATIONS, RELEASES, STATE, checksum
@@ -45,7 +45,7 @@ def server(release: Path, tmp_path: Path) -> Iterator[Running]:
     shutil.copytree(release / "storage", tmp_path / "storage")
     (old := tmp_path / "old").mkdir()
     shutil.copy(release / "backup.db", old / "keepstep.db")
-    maintenance.upgrade_database(Settings(state_dir=old))
+    maintenance.upgrade_database(ServerSettings(state_dir=old))
     with serving(tmp_path, old / "keepstep.db", NoCluster()) as running:
         require_home(running.control.store, str(tmp_path / "storage"))
         yield running
@@ -66,8 +66,8 @@ def test_its_logs_checkpoints_and_pages_open(release: Path, server: Running) -> 
         assert "from step 0\n" in server.http.get(f"/api/v1/jobs/{name}/logs", params={"rank": 0, "generation": 0}).text
         job = server.http.get(f"/api/v1/jobs/{name}").json()
         assert server.http.get(f"/jobs/{job['id']}").status_code == 200
-        newest = catalog.catalog(job["folder"])[0]
-        assert (newest.step, newest.problem, catalog.verify(newest.url)) == (job["step"], None, None)
+        newest = catalog.list_checkpoints(job["folder"])[0]
+        assert (newest.step, newest.problem, catalog.verify_checkpoint(newest.url)) == (job["step"], None, None)
 
 
 @pytest.mark.slow
@@ -89,19 +89,19 @@ def test_its_checkpoints_load_and_export(release: Path, server: Running, tmp_pat
 @pytest.mark.slow
 def test_its_backup_restores_into_postgresql(release: Path, postgres: PostgresServer, tmp_path: Path) -> None:  # noqa: F811
     shutil.copytree(release / "storage", tmp_path / "storage")
-    settings = Settings(state_dir=tmp_path, database_url=postgres.new_database())
-    backups.restore(settings, release / "backup.db", force=False)
-    assert (maintenance.drift(settings), maintenance.try_secrets(settings, [KEY])) == ([], 2)
-    with maintenance.database(settings.database_url) as engine:
+    settings = ServerSettings(state_dir=tmp_path, database_url=postgres.new_database())
+    backups.restore_database(settings, release / "backup.db", force=False)
+    assert (maintenance.find_database_drift(settings), maintenance.try_secrets(settings, [KEY])) == ([], 2)
+    with maintenance.open_database(settings.database_url) as engine:
         assert [job.name for job in SqlStore(engine).open_jobs()[0]] == ["suspended"]
 
 
 def test_a_restore_takes_checkpoints_and_pins_from_storage(release: Path, tmp_path: Path) -> None:
     shutil.copytree(release / "storage", tmp_path / "storage")
-    kept, gone = (catalog.catalog(str(folder)) for folder in (tmp_path / "storage/jobs").iterdir())
-    catalog.pin(kept[0].url)
+    kept, gone = (catalog.list_checkpoints(str(folder)) for folder in (tmp_path / "storage/jobs").iterdir())
+    catalog.pin_checkpoint(kept[0].url)
     for checkpoint in (*kept[1:], *gone):
-        catalog.remove(checkpoint.url)
-    backups.restore(settings := Settings(state_dir=tmp_path), release / "backup.db", force=False)
-    with maintenance.database(settings.database_url) as engine, engine.connect() as connection:
+        catalog.remove_checkpoint(checkpoint.url)
+    backups.restore_database(settings := ServerSettings(state_dir=tmp_path), release / "backup.db", force=False)
+    with maintenance.open_database(settings.database_url) as engine, engine.connect() as connection:
         assert connection.exec_driver_sql("SELECT url, pinned_at > 0 FROM checkpoints").all() == [(kept[0].url, 1)]

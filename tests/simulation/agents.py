@@ -9,37 +9,37 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.replicas import ReplicaDigest
 from keepstep.protocol.report import ErrorReport, RankPhase, Source, StepTimes
 from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
 from keepstep.snapshot.formats.slots import StoredSnapshot
-from workers.agent.coordinator_state import Kept
+from workers.agent.coordinator_state import CoordinatorBackup
 from workers.contract.agent_messages import (
     AgentStatus,
+    BrokenLink,
     CheckpointProblem,
-    Copy,
-    Fetch,
+    FetchPlan,
     FetchStatus,
     GenerationId,
     HeldParity,
-    Holder,
-    Lineage,
-    Link,
+    KernelWait,
+    LocalStateSource,
     LossRise,
-    Member,
     MergedVerdict,
-    OwnSource,
+    ParityMember,
     ProcessStack,
     RankStacks,
-    Rebuild,
+    RebuildPlan,
     RestoreOrder,
-    WaitsFor,
+    SnapshotCopy,
+    SnapshotHolder,
+    SnapshotLineage,
 )
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import RankReport, RankState
 from workers.policy.membership.lost_nodes import RANKS_END_S
-from workers.policy.model.observation import AgentSeen
+from workers.policy.model.observation import AgentObservation
 
 GLOO = ErrorReport("RuntimeError", "Connection closed by peer", "", "train.py:3 in step")
 BUG = ErrorReport("ValueError", "a bug", "", "train.py:9 in step")
@@ -113,9 +113,9 @@ class SimAgent:
     ranks_ended_by: float | None = None  # set once Ray has lost its node
     ghosts_until: float = 0.0  # ranks still run on a node that is down
     released: bool = False
-    neighbors: dict[InboxAddress, SimAgent] = field(default_factory=dict)
-    silent_since: dict[InboxAddress, float] = field(default_factory=dict)
-    severed: Link | None = None
+    neighbors: dict[PeerAddress, SimAgent] = field(default_factory=dict)
+    silent_since: dict[PeerAddress, float] = field(default_factory=dict)
+    severed: BrokenLink | None = None
     generation: int = -1
     fenced: int = -1  # newest generation that was ended: it is not launched any more
     ranks: list[SimRank] = field(default_factory=list)
@@ -135,10 +135,10 @@ class SimAgent:
     large: bool = False  # its snapshots are not verified when ranks stop
     restore: RestoreOrder | None = None
     received: int | None = None  # newest step in its inbox
-    copies: set[Copy] = field(default_factory=set)
-    parity_group: tuple[Member, ...] = ()
+    copies: set[SnapshotCopy] = field(default_factory=set)
+    parity_group: tuple[ParityMember, ...] = ()
     parity: HeldParity | None = None
-    lineage: Lineage | None = None
+    lineage: SnapshotLineage | None = None
     authors: dict[int, GenerationId] = field(default_factory=dict)  # for the checkers: who has computed each step here
     inherited: int = 0  # likewise: the intact step that it found in its slots
     gathered: int | None = None
@@ -146,7 +146,7 @@ class SimAgent:
     fetching: FetchStatus | None = None
     staged: dict[str, CheckpointProblem | None] = field(default_factory=dict)
     stacks_of: float | None = None  # the request for stacks that it has answered
-    kept: Kept = field(default_factory=Kept)  # of its coordinator's state
+    kept: CoordinatorBackup = field(default_factory=CoordinatorBackup)  # of its coordinator's state
     last_status: AgentStatus | None = None
     last_status_at: float | None = None
 
@@ -169,8 +169,8 @@ class SimAgent:
         return set() if self.snapshot is None else {self.snapshot, *self.older}
 
     @property
-    def inbox(self) -> InboxAddress:
-        return InboxAddress(self.node_id, self.incarnation, str(self.index))
+    def inbox(self) -> PeerAddress:
+        return PeerAddress(self.node_id, self.incarnation, str(self.index))
 
     def dies(self, now: float, back_in: float) -> None:
         self.back_at = now + back_in
@@ -181,7 +181,7 @@ class SimAgent:
         """It ends, and nothing is left on its node."""
         self.loses_memory()
         self.dies(now, 0.0)
-        self.kept = Kept()
+        self.kept = CoordinatorBackup()
 
     def loses_memory(self) -> None:
         """Its machine went away, or its shared memory was lost for good."""
@@ -203,7 +203,7 @@ class SimAgent:
             setattr(self, name, getattr(old, name))
         self.inherited = 0 if self.damaged else self.snapshot or 0
 
-    def drop_snapshots(self, stale: GenerationId, successor: Lineage | None) -> None:
+    def drop_snapshots(self, stale: GenerationId, successor: SnapshotLineage | None) -> None:
         if self.living or self.lineage is None or self.lineage.generation != stale:
             return
         self.lineage, last = successor, successor.restored if successor else 0
@@ -245,7 +245,7 @@ class SimAgent:
             return
         self._empty_inbox()
         if self.snapshot is not None and (spec.ranks_on(self.index), spec.world_size) != (self.numbers, self.spec.world_size):
-            self.copies |= {Copy(rank, self.snapshot, not self.damaged, self.spec.world_size) for rank in self.numbers}
+            self.copies |= {SnapshotCopy(rank, self.snapshot, not self.damaged, self.spec.world_size) for rank in self.numbers}
             self.snapshot, self.older, self.sketch = None, set(), None
         self.spec, self.fetching, self.staged, self.gathered = spec, None, {}, None
 
@@ -253,11 +253,13 @@ class SimAgent:
         if self.received is not None and len(self.spec.nodes) > 1:
             senders = self.spec.ranks_on(self.spec.neighbor(self.index, -1))
             self.copies |= {
-                Copy(rank, step, False, self.spec.world_size) for rank in senders for step in {self.received - 1, self.received} - {0}
+                SnapshotCopy(rank, step, False, self.spec.world_size)
+                for rank in senders
+                for step in {self.received - 1, self.received} - {0}
             }
         self.received = None
 
-    def fetch(self, generation: int, fetches: tuple[Fetch, ...], agents: Mapping[int, SimAgent]) -> None:
+    def fetch(self, generation: int, fetches: tuple[FetchPlan, ...], agents: Mapping[int, SimAgent]) -> None:
         """Take what is missing or damaged from the nodes that the order names, if they still have it."""
         if not (self.generation == generation > self.fenced and self.fetching == FetchStatus() and self.restore):
             return
@@ -274,7 +276,7 @@ class SimAgent:
             self.fetching = FetchStatus(problem="it is gone")
             return
         if gather:
-            self.copies |= {Copy(f.rank, step, bool(f.shared), self.restore.world_size or 0) for f in fetches}
+            self.copies |= {SnapshotCopy(f.rank, step, bool(f.shared), self.restore.world_size or 0) for f in fetches}
             self.gathered = step
         else:
             self.snapshot, self.older, self.damaged = max(at for _, at in wanted), self.older | {step}, False
@@ -293,7 +295,7 @@ class SimAgent:
         restore = self.restore
         assert restore is not None
         restored = restore.reached_step if restore.source in (Source.MEMORY, Source.PEER) else 0
-        self.lineage = Lineage((self.spec.attempt, self.generation), self.lineage and self.lineage.generation, restored)
+        self.lineage = SnapshotLineage((self.spec.attempt, self.generation), self.lineage and self.lineage.generation, restored)
         self.authors, self.inherited = {step: author for step, author in self.authors.items() if step <= restored}, 0
         self.snapshot = restore.reached_step if restore.source in (Source.MEMORY, Source.PEER) and restore.world_size is None else None
         self.older, self.pinned = {step for step in self.older if step < (self.snapshot or 0)}, restore.held_step
@@ -316,16 +318,16 @@ class SimAgent:
             self.severed = broken[0]
             self.stop(self.generation, now)
 
-    def _broken(self, now: float) -> tuple[Link, ...]:
-        return tuple(Link(to, now - since) for to, since in self.silent_since.items() if now - since >= self.network_s)
+    def _broken(self, now: float) -> tuple[BrokenLink, ...]:
+        return tuple(BrokenLink(to, now - since) for to, since in self.silent_since.items() if now - since >= self.network_s)
 
-    def seen(self, now: float) -> AgentSeen:
+    def seen(self, now: float) -> AgentObservation:
         if self.answers:
             self.last_status, self.last_status_at = self._status(now), now
         missing_since = (self.unreachable_since or self.unplugged_since) if self.made_at is None else now
         unplugged, ranks_ended_by = self.unplugged_since is not None, self.ranks_ended_by or (now if self.released else None)
         died = self.back_at is not None and not unplugged
-        return AgentSeen(
+        return AgentObservation(
             self.index, self.last_status, missing_since, died, ranks_ended_by is not None, unplugged, self.last_status_at, ranks_ended_by
         )
 
@@ -428,22 +430,22 @@ class SimAgent:
         )
 
 
-def _nodes(source: OwnSource, agents: Mapping[int, SimAgent]) -> list[SimAgent]:
-    if isinstance(source, Holder):
+def _nodes(source: LocalStateSource, agents: Mapping[int, SimAgent]) -> list[SimAgent]:
+    if isinstance(source, SnapshotHolder):
         return [agents[source.node]]
     return [agents[int(port.token)] for port in (*source.holders, *dict(source.others).values())]
 
 
-def _rebuilds(fetch: Fetch, step: int, agents: Mapping[int, SimAgent]) -> bool:
+def _rebuilds(fetch: FetchPlan, step: int, agents: Mapping[int, SimAgent]) -> bool:
     """Whether each holder has the parity of its stripe, and can get the own parts of the other ranks in it."""
 
-    def gives(rebuild: Rebuild, stripe: int) -> bool:
+    def gives(rebuild: RebuildPlan, stripe: int) -> bool:
         holder = agents[int(rebuild.holders[stripe].token)]
         covers = holder.parity.covers if holder.answers and holder.parity and holder.parity.step == step else ()
-        there = {rank for rank, port in rebuild.others if _has((Holder(int(port.token), rank, port),), step, agents, False)}
+        there = {rank for rank, port in rebuild.others if _has((SnapshotHolder(int(port.token), rank, port),), step, agents, False)}
         return any(len(r) == len(rebuild.holders) and r[stripe] == fetch.rank and set(r) <= {fetch.rank, None, *there} for r in covers)
 
-    return any(all(gives(own, stripe) for stripe in range(len(own.holders))) for own in fetch.own if isinstance(own, Rebuild))
+    return any(all(gives(own, stripe) for stripe in range(len(own.holders))) for own in fetch.own if isinstance(own, RebuildPlan))
 
 
 def lacks_old_ranks(lineup: Sequence[SimAgent]) -> bool:
@@ -456,15 +458,17 @@ def lacks_old_ranks(lineup: Sequence[SimAgent]) -> bool:
     return lacks_shared or len({c.rank for copies in kept for c in copies}) < restore.world_size
 
 
-def _has(holders: tuple[OwnSource, ...], step: int, agents: Mapping[int, SimAgent], shared: bool) -> bool:
+def _has(holders: tuple[LocalStateSource, ...], step: int, agents: Mapping[int, SimAgent], shared: bool) -> bool:
     def has(agent: SimAgent, rank: int) -> bool:
         in_slot = step in agent.steps and rank in agent.numbers and not (shared and agent.damaged)
         return in_slot or any((c.rank, c.step) == (rank, step) and (c.whole or not shared) for c in agent.copies)
 
-    return any(agents[holder.node].answers and has(agents[holder.node], holder.rank) for holder in holders if isinstance(holder, Holder))
+    return any(
+        agents[holder.node].answers and has(agents[holder.node], holder.rank) for holder in holders if isinstance(holder, SnapshotHolder)
+    )
 
 
 def _stacks(rank: SimRank) -> RankStacks:
     frames = STUCK if rank.hung else WAITS
-    own = ProcessStack(100 + rank.rank, "S", frames, frames[-1], works=False, waits_for=WaitsFor.LOCK)
+    own = ProcessStack(100 + rank.rank, "S", frames, frames[-1], works=False, waits_for=KernelWait.LOCK)
     return RankStacks(rank.rank, own, (), "\n".join(frames))

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from orchestrator.adapters.db.repositories.ledger import SqlLedger
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.booking import HOLDING, UNWATCHED_START_S
-from orchestrator.core.ledger.totals import Selection
+from orchestrator.core.ledger.totals import LedgerQuery
 from orchestrator.core.model.entities import Attempt
-from orchestrator.core.model.periods import Buckets, added
+from orchestrator.core.model.periods import BucketAmounts, add_buckets
 from tests.simulation.checks import Violation
 from tests.simulation.cluster import Key, SimCluster
 
@@ -23,10 +23,10 @@ class Audit:
         self._wrong_clock: set[Key] = set()  # a server had one before the first timesheet came
         self._reported: dict[Key, float] = {}  # age of the group in the newest timesheet
         self._sheets: dict[Key, dict[float, float]] = {}  # seconds in the newest timesheet of each ``opened_at``
-        self._final: dict[Key, Buckets] = {}
+        self._final: dict[Key, BucketAmounts] = {}
         self.exact = 0  # attempts whose true time was known to TOLERANCE_S
 
-    def saved(self, step: JobStep) -> None:
+    def saved(self, step: JobUpdate) -> None:
         if (attempt := step.attempt) is None or attempt.meter is None:
             return
         key = (attempt.job_id, attempt.number)
@@ -75,6 +75,6 @@ class Audit:
             return least + (group.over_at - group.made_at), lead_in + slack + (group.over_at - group.made_at)
         return least + min(self._reported[key], (group.over_at or now) - group.made_at), now - placed_at + slack
 
-    def _booked(self, key: Key) -> Buckets:
-        entries = self._ledger.entries(Selection("attempt", job_ids=[key[0]]), ())
-        return added(*(entry.buckets for entry in entries if entry.key == key[1]))
+    def _booked(self, key: Key) -> BucketAmounts:
+        entries = self._ledger.entries(LedgerQuery("attempt", job_ids=[key[0]]), ())
+        return add_buckets(*(entry.buckets for entry in entries if entry.key == key[1]))

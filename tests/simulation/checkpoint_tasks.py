@@ -9,24 +9,24 @@ from keepstep.snapshot.formats.checkpoint_format import age_key, folder_name
 from tests.simulation.agents import SimAgent
 from tests.simulation.clock import Dice
 from tests.simulation.step_logs import StepLogs
-from workers.contract.agent_messages import CheckpointFound, RestoreTestResult
+from workers.contract.agent_messages import CatalogEntry, RestoreTestResult
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord
 from workers.contract.protection import Rollback
 from workers.policy.model.checkpoint_actions import (
-    BytesRead,
+    CheckpointSaved,
+    CheckpointsPruned,
+    CheckpointTask,
+    CheckpointVerified,
     DifferenceNamed,
-    Failed,
     NameDifference,
-    Prune,
-    Pruned,
-    ReadBack,
+    PruneCheckpoints,
     RestoreTried,
-    Result,
     SaveCheckpoint,
-    Saved,
-    Task,
+    TaskFailed,
+    TaskResult,
     TryRestore,
+    VerifyCheckpoint,
 )
 
 TAKES_S = 2.0  # at most
@@ -44,12 +44,12 @@ class Storage:
     nan_steps: dict[str, int] = field(default_factory=dict)  # by job: its newest states are NaN from this step on
     rises: dict[tuple[str, int, int], int] = field(default_factory=dict)  # the last good step, by job, attempt and generation
 
-    def found(self, job_id: str) -> tuple[CheckpointFound, ...]:
+    def found(self, job_id: str) -> tuple[CatalogEntry, ...]:
         """Newest first."""
         records = sorted(self.commits.get(job_id, {}).values(), key=lambda c: age_key(c.step, c.attempt, c.generation), reverse=True)
-        return tuple(CheckpointFound(c.url, c.step, ruined=c.ruined, attempt=c.attempt, generation=c.generation) for c in records)
+        return tuple(CatalogEntry(c.url, c.step, ruined=c.ruined, attempt=c.attempt, generation=c.generation) for c in records)
 
-    def list_good(self, job_id: str, rollbacks: Sequence[Rollback]) -> list[CheckpointFound]:
+    def list_good(self, job_id: str, rollbacks: Sequence[Rollback]) -> list[CatalogEntry]:
         """Newest first, without NaN and without the steps of a real rise that was rolled back."""
         good = [c for c in self.found(job_id) if not c.ruined]
         for each in rollbacks:
@@ -77,14 +77,14 @@ class SimTasks:
     def __init__(self, spec: GroupSpec, dice: Dice, storage: Storage) -> None:
         self.spec, self.dice, self.storage = spec, dice, storage
         self.committing: int | None = None
-        self.running: dict[Task, float] = {}  # when each ends
-        self._results: list[Result] = []
+        self.running: dict[CheckpointTask, float] = {}  # when each ends
+        self._results: list[TaskResult] = []
 
-    def results(self) -> tuple[Result, ...]:
+    def results(self) -> tuple[TaskResult, ...]:
         new, self._results = tuple(self._results), []
         return new
 
-    def start(self, task: Task, now: float) -> None:
+    def start(self, task: CheckpointTask, now: float) -> None:
         self.running.setdefault(task, now + self.dice.between(0, TAKES_S))
 
     def advance(self, agents: list[SimAgent], now: float) -> None:
@@ -98,29 +98,29 @@ class SimTasks:
             self.advance(agents, now + TAKES_S)
         self.running, self._results = {}, []
 
-    def _end(self, task: Task, agents: list[SimAgent], now: float) -> Result:
+    def _end(self, task: CheckpointTask, agents: list[SimAgent], now: float) -> TaskResult:
         if isinstance(task, NameDifference):
             return DifferenceNamed(" in model/weight")
         absent = task.absent if isinstance(task, SaveCheckpoint) else ()
         away = not all(agent.answers or agent.index in absent for agent in agents)
-        if away and not isinstance(task, ReadBack | Prune):
-            return Failed(task, "an agent is away", agent_died=True)
+        if away and not isinstance(task, VerifyCheckpoint | PruneCheckpoints):
+            return TaskFailed(task, "an agent is away", agent_died=True)
         match task:
             case SaveCheckpoint(generation):
                 if generation != self.committing:
-                    return Failed(task, "its generation has ended", unwanted=True)
+                    return TaskFailed(task, "its generation has ended", unwanted=True)
                 if now < self.storage.away_until:
-                    return Failed(task, AWAY, storage_away=True)
+                    return TaskFailed(task, AWAY, storage_away=True)
                 is_full = self.dice.fault(0.1) or self.spec.job_id in self.storage.full
-                return Failed(task, "storage is full", is_full=True) if is_full else Saved(self._commit(task, now))
+                return TaskFailed(task, "storage is full", is_full=True) if is_full else CheckpointSaved(self._commit(task, now))
             case TryRestore():
                 return RestoreTried(task, tuple(RestoreTestResult(0.1, compared=True) for _ in agents))
-            case ReadBack():
-                return BytesRead(task, None, 0.1, self.storage.found(self.spec.job_id))
-            case Prune(urls):
+            case VerifyCheckpoint():
+                return CheckpointVerified(task, None, 0.1, self.storage.found(self.spec.job_id))
+            case PruneCheckpoints(urls):
                 for url in urls:
                     self.storage.commits[self.spec.job_id].pop(url, None)
-                return Pruned(urls, ())
+                return CheckpointsPruned(urls, ())
 
     def _commit(self, task: SaveCheckpoint, now: float) -> CheckpointRecord:
         """Commit a checkpoint. It already exists if a coordinator died before it could report the commit."""

@@ -11,9 +11,9 @@ from typing import Any
 
 from keepstep.reasons import Reason
 from orchestrator.adapters.db.tables import LEASES
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, Desired, JobState
+from orchestrator.core.model.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, DesiredJobState, JobState
 from orchestrator.errors import Unavailable
 from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice
@@ -29,7 +29,7 @@ class CheckedStore:
 
     def __init__(self, store: Any, dice: Dice, storage: Storage, left_of: Callable[[str], list[Any]]) -> None:
         self._store, self._dice, self._storage, self._left_of = store, dice, storage, left_of
-        self.saved: Callable[[JobStep], None] = lambda step: None
+        self.saved: Callable[[JobUpdate], None] = lambda step: None
         self.crash = ""  # the next save has a crash before or after it
         self._attempts: dict[str, dict[int, Attempt]] = {}  # as saved last
 
@@ -72,7 +72,7 @@ class CheckedStore:
             raise Violation(f"who lost the lease writes nothing: {fence} wrote, {newest} leads")
         return saved
 
-    def save_step(self, step: JobStep, fence: int) -> Job:
+    def save_step(self, step: JobUpdate, fence: int) -> Job:
         if step.attempt and (step.attempt.intake.problems or (step.attempt.meter and step.attempt.meter.was_overruled)):
             raise Violation(f"the server believes an honest group: {step.attempt.intake.problems or step.attempt.meter}")
         if self._dice.fault(0.01):
@@ -146,7 +146,7 @@ def check_attempt(job: Job, known: dict[int, Attempt], after: Attempt) -> None:
             raise Violation(f"one attempt at a time: {after.number} is made while {unended} have not ended")
         if job.turn.retry_at is not None:
             raise Violation(f"pauses hold: attempt {after.number} is made during one")
-        if job.desired is not Desired.RUN:
+        if job.desired is not DesiredJobState.RUN:
             raise Violation("a cancelled or suspended job gets no new attempt")
     elif before.state != after.state and after.state not in ATTEMPT_TRANSITIONS[before.state]:
         raise Violation(f"attempt transitions only from the table: {before.state} -> {after.state}")
@@ -174,7 +174,7 @@ def check_verdict(job: Job, attempts: list[Attempt], user_error: bool) -> None:
     total = int(job.spec.command[1])
     if job.state is JobState.SUCCEEDED and job.best_step != total:
         raise Violation(f"succeeded means all steps: {job.best_step} of {total}")
-    if job.state is JobState.CANCELLED and job.desired is not Desired.CANCEL:
+    if job.state is JobState.CANCELLED and job.desired is not DesiredJobState.CANCEL:
         raise Violation("cancelled only when asked")
     if job.state is not JobState.FAILED:
         return

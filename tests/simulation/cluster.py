@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from orchestrator.core.model.entities import Attempt, GroupView, Node, NodeState, Presence, Wish
-from orchestrator.core.scheduling.demand import Demand
+from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Node, NodeState, Wish
+from orchestrator.core.scheduling.demand import ClusterDemand
 from orchestrator.errors import LeaseLost, Unavailable
 from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice, SimClock
@@ -16,8 +16,8 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, NodePlace, StaleServer
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
-from workers.policy.model.group import Stage
-from workers.policy.model.observation import Shutdown
+from workers.policy.model.group import CoordinatorState
+from workers.policy.model.observation import NodeShutdown
 
 Key = tuple[str, int]
 NODE_CPUS = 4.0
@@ -37,8 +37,8 @@ class SimCluster:
         self.draining: set[str] = set()
         self.cordoned: set[str] = set()
         self.deadlines: dict[str, float] = {}  # of draining nodes
-        self.shutdowns: dict[str, Shutdown] = {}  # by node; it goes down when no group needs it, or at its deadline
-        self.demand: Demand = ()
+        self.shutdowns: dict[str, NodeShutdown] = {}  # by node; it goes down when no group needs it, or at its deadline
+        self.demand: ClusterDemand = ()
         self.cuts_off = dice.random.random() < 0.5  # what runs on a lost node goes on for a while
         self.cut_off: dict[tuple[Key, str], float] = {}  # until when something of a group runs on such a node, or until that is back
         self.node_ids = [f"node{n}" for n in range(nodes)]
@@ -76,7 +76,7 @@ class SimCluster:
             group.advance(now)
 
     def _is_needed(self, node: str) -> bool:
-        groups = (group for group in self.groups.values() if group.group.stage is not Stage.ENDED)
+        groups = (group for group in self.groups.values() if group.group.stage is not CoordinatorState.ENDED)
         return any(self.shutdowns[node].is_head or node in {one.node_id for one in g.reserved or g.spec.nodes} for g in groups)
 
     def _fits(self, group: SimGroup) -> bool:
@@ -96,7 +96,7 @@ class SimCluster:
 
     def terminate(self, node: str, limit_s: float = 200.0) -> None:
         """Send SIGTERM to a node, or to "head"."""
-        self.shutdowns.setdefault(node, Shutdown(self.clock.now(), self.clock.now() + limit_s, is_head=node == "head"))
+        self.shutdowns.setdefault(node, NodeShutdown(self.clock.now(), self.clock.now() + limit_s, is_head=node == "head"))
 
     def restart(self, node: str) -> None:
         del self.shutdowns[node]
@@ -123,7 +123,7 @@ class SimCluster:
             for node in self.node_ids
         )  # fmt: skip
 
-    def ask_for(self, demand: Demand) -> None:
+    def ask_for(self, demand: ClusterDemand) -> None:
         self.demand = demand
 
     def observe(self, keys: Sequence[Key], fence: int | None) -> dict[Key, GroupView]:
@@ -133,17 +133,17 @@ class SimCluster:
     def _view(self, key: Key, fence: int | None) -> GroupView:
         group, now = self.groups.get(key), self.clock.now()
         if group is None:
-            return GroupView(Presence.ABSENT)
+            return GroupView(GroupPresence.ABSENT)
         if not group.coordinator or now < group.silent_until:
-            return GroupView(Presence.SILENT)
+            return GroupView(GroupPresence.SILENT)
         if fence is not None:
             _stale(group, fence, late=False)
         if group.history and self.dice.fault(0.05):
             late = self.dice.random.choice(group.history)  # a report that was under way for long
             if (sheet := late.timesheet) and now - sheet.opened_at - sheet.age_s > OLDEST_SHEET_S:
                 late = replace(late, timesheet=None)
-            return GroupView(Presence.PRESENT, late)
-        return GroupView(Presence.PRESENT, group.report)
+            return GroupView(GroupPresence.PRESENT, late)
+        return GroupView(GroupPresence.PRESENT, group.report)
 
     def existing(self) -> set[Key]:
         self._answer()

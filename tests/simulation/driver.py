@@ -11,29 +11,29 @@ from typing import Any
 from sqlalchemy import Engine
 
 from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.schema import upgrade
+from orchestrator.adapters.db.schema import upgrade_schema
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.vault import FernetVault
-from orchestrator.core.lifecycle.group_spec import Roots
+from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import AttemptState, Desired, JobState
-from orchestrator.core.model.workloads import Rules
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.errors import Refused, Unavailable
-from orchestrator.loop.leadership import Leadership
+from orchestrator.errors import RefusedError, Unavailable
+from orchestrator.loop.leadership import LeaderElector
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler
-from orchestrator.services.jobs.checkpoint_inventory import Inventory
+from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from orchestrator.services.jobs.deletion import DeletionService
 from orchestrator.services.jobs.inputs import InputChecks
 from orchestrator.services.jobs.planning import JobPlanner
 from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.results.costs import Costs
-from orchestrator.services.jobs.service import Service
+from orchestrator.services.jobs.results.costs import CostService
+from orchestrator.services.jobs.service import JobService
 from orchestrator.services.jobs.submission import SubmissionService
 from orchestrator.services.jobs.validation import SpecValidator
-from orchestrator.services.observer import Observer
+from orchestrator.services.observer import ClusterObserver
 from orchestrator.services.secrets import JobSecrets
 from tests.simulation.audit import Audit
 from tests.simulation.checks import CheckedStore, Violation, check_labels, check_lost_steps, check_verdict
@@ -47,7 +47,7 @@ CALM_S = 3 * 3600.0  # within which everything must have ended
 ENDLESS = 100_000  # steps of a job that ends only by being cancelled
 SUSPEND_S = 1200.0  # within which a job must be at rest whose suspension was asked for before the calm
 CANCEL_S = 200.0  # within which a job must have ended that was cancelled before the calm
-ROOTS = Roots("/storage/jobs", "/storage/bundles")
+ROOTS = StorageLayout("/storage/jobs", "/storage/bundles")
 FAILS = ("kill", "kill", "hang", "bug")
 TROUBLES = ("cleaning", "cleaning", "rise", "rise", "leak", "drift", "full", "change", "processes", "power")
 SLOW_FAULTS = ("rise", "flip", "slow", "full")  # they show only in a job that trains undisturbed
@@ -57,7 +57,7 @@ CHANGES = ({"priority": 30}, {"priority": 70}, {"restart.max_infrastructure": 1}
 @cache
 def _migrated() -> Engine:
     engine = open_engine("sqlite://")
-    upgrade(engine)
+    upgrade_schema(engine)
     return engine
 
 
@@ -72,8 +72,8 @@ def new_database() -> Engine:
 class Run:
     """Everything of one seed."""
 
-    def __init__(self, seed: int, nodes: int | None = None, cuts_off: bool = False, rules: Rules | None = None) -> None:
-        self.rules = rules or Rules("least_run_time" if seed % 4 == 1 else "fifo", min_run_s=[5.0, 300.0][seed % 5 == 0])
+    def __init__(self, seed: int, nodes: int | None = None, cuts_off: bool = False, rules: SchedulerConfig | None = None) -> None:
+        self.rules = rules or SchedulerConfig("least_run_time" if seed % 4 == 1 else "fifo", min_run_s=[5.0, 300.0][seed % 5 == 0])
         self.dice, self.clock = Dice(seed), SimClock()
         self.outages = Dice(seed + 10**6)  # of the storage
         self.troubles = Dice(seed + 2 * 10**6)
@@ -89,11 +89,11 @@ class Run:
         self.wake = threading.Event()
         self.secrets = JobSecrets(self.store, FernetVault(lambda make: ()))
         ids = iter(range(10**6))
-        self.inventory = Inventory(self.store, self.cluster.storage, lambda job: job.id)
+        self.inventory = InventoryUpdater(self.store, self.cluster.storage, lambda job: job.id)
         stored = StoredCheckpoints()
         references = DataReferences(self.store, ROOTS)
-        costs = Costs(self.store, self.clock)
-        self.service = Service(self.store, self.clock, self.wake, self.secrets, costs, stored, lambda job: job.id)
+        costs = CostService(self.store, self.clock)
+        self.service = JobService(self.store, self.clock, self.wake, self.secrets, costs, stored, lambda job: job.id)
         validator = SpecValidator(
             self.store,
             self.clock,
@@ -116,7 +116,7 @@ class Run:
             new_id=lambda: f"job-{next(ids):012d}",
         )
         self.deletion = DeletionService(self.service, references, self.store, self.clock, stored, lambda job: job.id)
-        observer = Observer(self.store, self.cluster, self.cluster, self.secrets, Rules(), self.clock, lambda job: job.id)
+        observer = ClusterObserver(self.store, self.cluster, self.cluster, self.secrets, SchedulerConfig(), self.clock, lambda job: job.id)
         self.planner = JobPlanner(validator, observer, self.store, self.clock)
         self.wakes_at = [0.0, 0.0]  # of each server; until then it sleeps
         self.clocks = [JumpyClock(self.clock), JumpyClock(self.clock)]  # of the servers
@@ -128,8 +128,8 @@ class Run:
         self.user_errors: set[str] = set()
         self.storm_resources: dict[str, Any] = {}  # what each job of a storm also asks for
 
-    def new_server(self, which: int, node_pass: NodePass | None = None) -> tuple[Leadership, Reconciler]:
-        lease = Leadership(self.leases, f"server {which}", "cluster", self.wake, monotonic=self.clock.now)
+    def new_server(self, which: int, node_pass: NodePass | None = None) -> tuple[LeaderElector, Reconciler]:
+        lease = LeaderElector(self.leases, f"server {which}", "cluster", self.wake, monotonic=self.clock.now)
         reconciler = Reconciler(
             self.store, self.cluster, self.cluster, self.clocks[which], ROOTS, self.wake, lease, self.secrets,
             self.inventory.settle, submit=at_once,
@@ -264,7 +264,7 @@ class Run:
     def _cancel(self, job_id: str) -> None:
         try:
             self.service.cancel(job_id, self.dice.random.choice([None, 0.0, 10.0]))
-        except Refused as refused:
+        except RefusedError as refused:
             if refused.code != "job_is_final":
                 raise
 
@@ -272,7 +272,7 @@ class Run:
         """Suspend or resume, whatever it is at."""
         try:
             self.dice.random.choice([self.service.suspend, self.service.resume])(job_id)
-        except Refused as refused:
+        except RefusedError as refused:
             if refused.code not in ("job_is_final", "job_is_cancelling"):
                 raise
 
@@ -281,7 +281,7 @@ class Run:
         parent = self.job(job_id)
         try:
             (child, created), (again, second) = self.submission.retry(job_id), self.submission.retry(job_id)
-        except Refused as refused:
+        except RefusedError as refused:
             if refused.code != "job_not_final":
                 raise
             return
@@ -365,7 +365,7 @@ class Run:
     def _change(self, job_id: str) -> None:
         try:
             self.service.change(job_id, self.troubles.random.choice(CHANGES))
-        except Refused as refused:
+        except RefusedError as refused:
             if refused.code not in ("job_is_final", "job_is_cancelling"):
                 raise
 
@@ -440,12 +440,12 @@ class Run:
             states = [f"{job.id} {job.state}/{job.reason}: {job.message}" for job in unfinished]
             if self.clock.now() > until:
                 raise Violation(f"every job ends, and no group is left: {states} {sorted(self.cluster.groups)}")
-            if self.clock.now() > cancelled_until and any(job.desired is Desired.CANCEL for job in unfinished):
+            if self.clock.now() > cancelled_until and any(job.desired is DesiredJobState.CANCEL for job in unfinished):
                 raise Violation(f"a cancelled job ends soon: {states}")
             for job in unfinished:
-                if job.state is JobState.SUSPENDED and job.desired is Desired.SUSPEND:
+                if job.state is JobState.SUSPENDED and job.desired is DesiredJobState.SUSPEND:
                     self.service.resume(job.id)
-                elif job.desired is Desired.SUSPEND and self.clock.now() > suspended_until:
+                elif job.desired is DesiredJobState.SUSPEND and self.clock.now() > suspended_until:
                     raise Violation(f"a job stops soon after a suspend: {states}")
             self.clock.at += self.dice.between(2, 12)
             self.cluster.advance()

@@ -1,4 +1,6 @@
-"""A simulated group: its agents, and the real coordinator's ``Shell``, which decides, saves, routes orders, reports and takes over."""
+"""A simulated group: its agents, and the real coordinator's ``CoordinatorCore``, which decides, saves, routes orders, reports and takes
+over.
+"""
 
 from __future__ import annotations
 
@@ -13,32 +15,39 @@ from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, LEAK, SimAgent, Sim
 from tests.simulation.checkpoint_tasks import AWAY, SimTasks, Storage
 from tests.simulation.clock import Dice
 from tests.simulation.kept import is_one_history, uses_inheritance
-from workers.contract.agent_messages import CheckpointFound, FetchStatus, LossRise, OutputsResult, StorageStatus
+from workers.contract.agent_messages import CatalogEntry, FetchStatus, LossRise, OutputsResult, StorageStatus
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import GroupReport, NodePlace
-from workers.coordinator.decision_loop import KEEPERS, FollowsState, Shell, patience
-from workers.policy.checkpoints.checkpointing import committing
+from workers.coordinator.decision_loop import KEEPERS, CoordinatorCore, FollowsState, takeover_timeout_s
+from workers.policy.checkpoints.checkpointing import committing_generation
 from workers.policy.membership.parity_groups import covered_members
 from workers.policy.model.actions import (
-    Action,
     AllowRestore,
+    ChangeActiveNodes,
+    CoordinatorAction,
     DropSnapshots,
     FetchState,
-    Launch,
+    LaunchGeneration,
     PauseRanks,
     ReadCatalog,
-    Regroup,
-    Release,
+    ReleaseNode,
     StageCheckpoint,
     StopRanks,
     TakeStacks,
     TerminateRanks,
-    Unstage,
+    UnstageCheckpoints,
 )
-from workers.policy.model.checkpoint_actions import Prune, RequestCheckpoint, SaveCheckpoint, SeparateReplicas, Task, Unpin
-from workers.policy.model.group import Group, Stage
-from workers.policy.model.observation import Observation, Shutdown
-from workers.policy.model.saved_group import Found, SavedGroup, Stamp
+from workers.policy.model.checkpoint_actions import (
+    CheckpointTask,
+    PruneCheckpoints,
+    RequestCheckpoint,
+    SaveCheckpoint,
+    SeparateReplicas,
+    UnpinSnapshots,
+)
+from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.observation import GroupObservation, NodeShutdown
+from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
 from workers.policy.snapshots.restore_plan import plan_fetches
 
 CHECKPOINT_EVERY = 20
@@ -57,7 +66,7 @@ class SimGroup:
         self.repeats_as = Verification.DIFFERS if dice.faults and self.rate > 3 else Verification.EXACT
         self.ranks_outlive_node = False
         self.flaws: dict[str | int, str] = {}  # "slow" or "crash", by node id or by rank
-        self.shutdowns: dict[str, Shutdown] = {}
+        self.shutdowns: dict[str, NodeShutdown] = {}
         self.broken_step: int | None = None  # the code after its ``run.step`` raises
         self.broken_signal: int | None = None  # or dies of this
         self.data_away_until = 0.0
@@ -69,7 +78,7 @@ class SimGroup:
         self.silent_until = 0.0
         self.made_at = self.trained_at = now
         self.over_at: float | None = None
-        self.catalog: tuple[CheckpointFound, ...] | None = None
+        self.catalog: tuple[CatalogEntry, ...] | None = None
         self.past_generation = -1  # as of the last listing
         self.tasks = SimTasks(spec, dice, storage)
         self.requested = 0  # the step of a checkpoint that the ranks were asked for
@@ -77,7 +86,7 @@ class SimGroup:
         self.orders = "done"  # or for the agents: lost, late, twice
         self.late: list[tuple[float, Callable[[float], None]]] = []
         self.keepers = 2 if dice.faults and dice.fault(0.5) else KEEPERS  # with 2, small groups act as large ones
-        self._new_shell = partial(Shell, spec, fence, keepers=self.keepers)
+        self._new_shell = partial(CoordinatorCore, spec, fence, keepers=self.keepers)
         self.shell = self._new_shell(now)
         self.shell.take_over((), now)
         self._saving: tuple[SavedGroup, Collection[int]] | None = None  # on its way to these keepers
@@ -252,13 +261,13 @@ class SimGroup:
             decision, unsaved = self.shell.decide(seen, now)
             self.storage.logs.launch(self.group)
             self._saving = (self.shell.saved(now), self.shell.keepers) if unsaved else None
-            if self.group.stage is Stage.ENDED and stage is not Stage.ENDED:
+            if self.group.stage is CoordinatorState.ENDED and stage is not CoordinatorState.ENDED:
                 self.over_at = now
                 self._check_outage()
                 if any(incident.recovered_at and not incident.verification for incident in self.group.history.incidents):
                     self.violations.append(f"every recovery gets a verdict: {self.key}")
             self._check_skipped_error()
-            self.tasks.committing = committing(self.group)
+            self.tasks.committing = committing_generation(self.group)
             self.watch(self, False)
             if not self.coordinator:
                 return
@@ -274,9 +283,11 @@ class SimGroup:
         """Return whether a new coordinator leads. It knows only what the agents that answer can tell it."""
         if waited_s < 0:
             return False
-        found = [Found(status, 0, a.kept.state, a.kept.stamp) for a in self.reserved if a.answers and (status := a.seen(now).status)]
+        found = [
+            FollowResponse(status, 0, a.kept.state, a.kept.stamp) for a in self.reserved if a.answers and (status := a.seen(now).status)
+        ]
         missing = [agent.index for agent in self.reserved if not agent.answers and agent.ranks_ended_by is None]
-        if missing and waited_s < patience(found, missing, ending=False, keepers=self.keepers):
+        if missing and waited_s < takeover_timeout_s(found, missing, ending=False, keepers=self.keepers):
             return False
         for agent in self.everyone.values():
             agent.last_status = agent.last_status_at = None
@@ -284,7 +295,7 @@ class SimGroup:
         self.shell.take_over(found, now)
         return True
 
-    def _keep(self, state: SavedGroup | Stamp, nodes: Collection[int]) -> bool:
+    def _keep(self, state: SavedGroup | StateStamp, nodes: Collection[int]) -> bool:
         """Return whether an agent got the state."""
         reached = [self.everyone[index] for index in nodes if index in self.everyone and self.everyone[index].answers]
         for agent in reached:
@@ -296,10 +307,10 @@ class SimGroup:
             self._keep(*self._saving)
         self._saving = None
 
-    def _order(self, action: Action, now: float) -> None:
+    def _order(self, action: CoordinatorAction, now: float) -> None:
         spec, recipients = self.group.spec, self.shell.recipients(action)
-        state: SavedGroup | Stamp | None = self.shell.saved(now) if isinstance(action, FollowsState) else None
-        if isinstance(state, SavedGroup) and not self.shell.all_keep(recipients):
+        state: SavedGroup | StateStamp | None = self.shell.saved(now) if isinstance(action, FollowsState) else None
+        if isinstance(state, SavedGroup) and not self.shell.carries_state(recipients):
             if not self._keep(state, self.shell.keepers):
                 return
             state = state.stamp
@@ -331,7 +342,7 @@ class SimGroup:
                 for agent in reachable:
                     if not self.dice.fault(0.2):  # a process that cannot be read must not hold up the recovery
                         agent.stacks_of = asked_at
-            case Launch(generation, restore, await_step):
+            case LaunchGeneration(generation, restore, await_step):
                 self.catalog = None
                 for agent in reachable:
                     if agent.may_launch(generation, now) and now >= self.storage.away_until:
@@ -343,11 +354,11 @@ class SimGroup:
                             self._allow_restore(agent, spec)
             case PauseRanks(generation, step):
                 self.pause = (generation, step)
-            case Regroup():
+            case ChangeActiveNodes():
                 for agent in self.reserved:
                     if agent.answers:
                         agent.regroup(self.group.spec)
-            case Release(place):
+            case ReleaseNode(place):
                 agent = self.everyone[place.index]
                 if agent.answers or agent.ranks_ended_by is not None:
                     agent.released, agent.ranks = True, []
@@ -361,7 +372,7 @@ class SimGroup:
             case DropSnapshots(stale, successor):
                 for agent in reachable:
                     agent.drop_snapshots(stale, successor)
-            case Unstage():
+            case UnstageCheckpoints():
                 for agent in reachable:
                     agent.staged.clear()
             case FetchState(generation):
@@ -379,22 +390,22 @@ class SimGroup:
                 for agent in reachable:
                     if agent.generation == generation and agent.ranks:
                         agent.separate_from = agent.separate_from or agent.ranks[0].step + 1
-            case Unpin(steps):
+            case UnpinSnapshots(steps):
                 for agent in reachable:
                     self._check_unpin(agent, steps)
                     agent.pinned = None if agent.pinned in steps else agent.pinned
-            case _ if isinstance(action, Task):
-                self._check_prune(action.urls if isinstance(action, Prune) else ())
+            case _ if isinstance(action, CheckpointTask):
+                self._check_prune(action.urls if isinstance(action, PruneCheckpoints) else ())
                 self._check_mixture(action)
                 self.tasks.start(action, now)
 
-    def _check_mixture(self, task: Task) -> None:
+    def _check_mixture(self, task: CheckpointTask) -> None:
         if isinstance(task, SaveCheckpoint) and all(agent.answers and task.step in agent.digests for agent in self.agents):
             digests = [agent.digests[task.step] for agent in self.agents]
             if len({digest.value for digest in digests}) > 1 and any(digest.separate_from is None for digest in digests):
                 self.violations.append(f"a checkpoint never mixes replicas: {self.key}, {task}")
 
-    def _check_launch(self, agent: SimAgent, launch: Launch, spec: GroupSpec, now: float) -> None:
+    def _check_launch(self, agent: SimAgent, launch: LaunchGeneration, spec: GroupSpec, now: float) -> None:
         resources = spec.resources
         others = [a for a in self.everyone.values() if a is not agent]
         rules = {
@@ -443,14 +454,14 @@ class SimGroup:
             self.violations.append(f"ranks restore only when all nodes have the state: node {agent.index} of {self.key}, {agent.restore}")
         agent.allow_restore()
 
-    def _listed(self) -> tuple[CheckpointFound, ...]:
+    def _listed(self) -> tuple[CatalogEntry, ...]:
         """As ``read_catalog``: its own checkpoints; if there are none or only abandoned ones, those of the job that it starts from."""
         own, origin = self.storage.found(self.spec.job_id), self.spec.origin
         if origin is None or not all(map(self.group.has_abandoned, own)):
             return own
         return tuple(c for c in self.storage.found(origin.job_id) if c.step <= origin.step)
 
-    def _seen(self, now: float) -> Observation:
+    def _seen(self, now: float) -> GroupObservation:
         agents = tuple(agent.seen(now) for agent in self.agents)
         if now < self.storage.away_until:
             away, is_prepared = StorageStatus(AWAY, AWAY), self.group.generation.number >= self.spec.first_generation
@@ -460,9 +471,11 @@ class SimGroup:
         others = tuple(self.everyone[place.index].seen(now) for place in self.group.members[len(self.group.spec.nodes) :])
         released = frozenset(index for index, agent in self.everyone.items() if agent.released)
         tasks, stored = frozenset(self.tasks.running), OutputsResult(self.group.generation.number)
-        return Observation(agents, self.catalog, tasks=tasks, others=others, released=released, outputs=stored, shutdowns=self.shutdowns)
+        return GroupObservation(
+            agents, self.catalog, tasks=tasks, others=others, released=released, outputs=stored, shutdowns=self.shutdowns
+        )
 
-    def _publish(self, seen: Observation, now: float) -> None:
+    def _publish(self, seen: GroupObservation, now: float) -> None:
         new = self.shell.report(seen, now, stored=True)
         if new.version != self.report.version:
             self.history = [*self.history[-20:], self.report]

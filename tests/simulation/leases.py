@@ -7,9 +7,9 @@ from typing import Any
 from sqlalchemy import Engine
 
 from orchestrator.adapters.db.repositories.leases import SqlLeases
-from orchestrator.core.lease import Lease
+from orchestrator.core.lease import LeaderLease
 from orchestrator.errors import Unavailable
-from orchestrator.loop.leadership import Leadership
+from orchestrator.loop.leadership import LeaderElector
 from tests.simulation.clock import Dice
 
 
@@ -18,7 +18,7 @@ class DicedLeases(SqlLeases):
         super().__init__(engine)
         self._dice = dice
 
-    def renew(self, lease: Lease, passed_at: float | None) -> Lease | None:
+    def renew(self, lease: LeaderLease, passed_at: float | None) -> LeaderLease | None:
         if self._dice.fault(0.05):
             raise Unavailable("database is away")
         renewed = super().renew(lease, passed_at)
@@ -27,8 +27,8 @@ class DicedLeases(SqlLeases):
         return renewed
 
 
-def leading(leases: Any, wake: Any) -> Leadership:
+def leading(leases: Any, wake: Any) -> LeaderElector:
     """A server that leads forever, for tests of what a leader does."""
-    lease = Leadership(leases, "test", "cluster", wake, sole=True)
+    lease = LeaderElector(leases, "test", "cluster", wake, sole=True)
     lease.beat()
     return lease

@@ -12,11 +12,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from keepstep.protocol.round_files import Verdict
-from keepstep.snapshot.formats.slots import COMPLETE, INVALID, NOTHING, SLOTS, WRITING, Header
+from keepstep.protocol.round_files import RoundVerdict
+from keepstep.snapshot.formats.slots import COMPLETE, INVALID, NOTHING, SLOTS, WRITING, SlotHeader
 from keepstep.snapshot.writing import slot_rule
 from workers.replication import round_rules
-from workers.replication.round_rules import Answer, Call, Root, collected, merged, oldest_usable
+from workers.replication.round_rules import RoundRequest, RoundResponse, RoundState, collect_steps, merge_responses, oldest_usable_step
 
 ROUNDS = 30  # a run lasts about this many
 
@@ -55,7 +55,7 @@ class Weather:
 
 @dataclass
 class Rank:
-    slots: list[Header] = field(default_factory=lambda: [NOTHING] * SLOTS)
+    slots: list[SlotHeader] = field(default_factory=lambda: [NOTHING] * SLOTS)
     step: int = 0
     slowness: float = 1.0
 
@@ -66,10 +66,10 @@ class Rank:
 @dataclass
 class Node:
     ranks: list[Rank]
-    verdict: Verdict = field(default_factory=Verdict)
+    verdict: RoundVerdict = field(default_factory=RoundVerdict)
     parity: set[int] = field(default_factory=set)
-    call: Call | None = None  # that it has not answered yet
-    protection: Answer | None = None
+    call: RoundRequest | None = None  # that it has not answered yet
+    protection: RoundResponse | None = None
     oldest: int = 0
 
 
@@ -134,7 +134,7 @@ class World:
 
     def _start(self, restored: int) -> None:
         self._events, self.generation, self._arrived = [], self.generation + 1, 0
-        self.root = Root.first(self.generation, restored)
+        self.root = RoundState.first(self.generation, restored)
         self._checkpoints: set[int] = set()  # that are being written
         for node in self.nodes:
             node.verdict, node.call, node.protection = self.root.call.verdict, None, None
@@ -157,8 +157,8 @@ class World:
         asked = bool(weather.pin_every) and rank.step % weather.pin_every == 0
         pin = asked and not any(header.complete and header.pinned for header in rank.slots)
         due = asked or (not weather.drift and slot_rule.is_behind(verdict, rank.step, weather.every))
-        if pin or (due and slot_rule.wants(rank.slots, verdict, rank.step)):
-            index = slot_rule.choose(rank.slots, verdict, weather.limit, urgent=pin)
+        if pin or (due and slot_rule.wants_snapshot(rank.slots, verdict, rank.step)):
+            index = slot_rule.choose_slot(rank.slots, verdict, weather.limit, urgent=pin)
             if index is not None:
                 self._within(weather.step_s / 4, partial(self._write, node, rank, index, rank.step, pin))  # its verdict may be old by then
             elif pin and patience:
@@ -197,19 +197,19 @@ class World:
     # nodes and the root
 
     def _send(self) -> None:
-        self._answers: list[Answer] = []
+        self._answers: list[RoundResponse] = []
         for node in self.nodes:
             self._within(self.weather.latency_s, partial(self._follow, node, self.root.call))
 
-    def _follow(self, node: Node, call: Call) -> None:
-        node.oldest = oldest_usable(node.verdict if call.number > 1 else None, call.verdict, max(rank.step for rank in node.ranks))
+    def _follow(self, node: Node, call: RoundRequest) -> None:
+        node.oldest = oldest_usable_step(node.verdict if call.number > 1 else None, call.verdict, max(rank.step for rank in node.ranks))
         node.verdict, node.call = call.verdict, call
         if not call.attempt:
             node.protection = None
             node.parity &= call.parity_steps
             self._check()
         elif node.protection is None or node.protection.problem:
-            node.protection = Answer(waiting=True)
+            node.protection = RoundResponse(waiting=True)
             self._within(self.weather.parity_s, partial(self._protect, node, call.verdict.agreed))
         self._answer_if_ready(node)
 
@@ -217,21 +217,21 @@ class World:
         assert step in self._common() or step < node.verdict.agreed, "a step was overwritten during its round"
         failed = self.dice.random() < self.weather.failures
         node.parity |= set() if failed else {step}
-        node.protection = Answer(problem="why" if failed else None, damaged=failed and self.weather.damage)
+        node.protection = RoundResponse(problem="why" if failed else None, damaged=failed and self.weather.damage)
         self._answer_if_ready(node)
 
     def _answer_if_ready(self, node: Node) -> None:
         if node.call is not None:
             slots = [rank.slots for rank in node.ranks]
-            answer = node.protection if node.call.attempt else collected(slots, node.call.verdict, node.oldest)
+            answer = node.protection if node.call.attempt else collect_steps(slots, node.call.verdict, node.oldest)
             if answer is not None and not answer.waiting:
                 node.call, answer = None, replace(answer, progress=max(rank.step for rank in node.ranks))
                 self._within(self.weather.latency_s, partial(self._hear, answer))
 
-    def _hear(self, answer: Answer) -> None:
+    def _hear(self, answer: RoundResponse) -> None:
         self._answers.append(answer)
         if len(self._answers) == len(self.nodes):
-            before, self.root = self.root.call.verdict, round_rules.decide(self.root, merged(self._answers), self.now)
+            before, self.root = self.root.call.verdict, round_rules.decide_round(self.root, merge_responses(self._answers), self.now)
             call = self.root.call
             assert call.verdict.safe >= before.safe
             assert call.verdict.next >= before.next

@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.model.workloads import Rules
+from orchestrator.core.model.workloads import SchedulerConfig
 from tests.simulation.driver import ENDLESS, Run
 from tests.simulation.group import CHECKPOINT_EVERY, SimGroup
 
 
 @pytest.fixture
 def run() -> Iterator[Run]:
-    run = Run(seed=1, nodes=4, cuts_off=True, rules=Rules())
+    run = Run(seed=1, nodes=4, cuts_off=True, rules=SchedulerConfig())
     run.dice.faults = False
     yield run
     run.engine.dispose()

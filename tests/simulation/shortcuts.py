@@ -7,17 +7,17 @@ from dataclasses import replace
 import pytest
 from sqlalchemy import select
 
-from orchestrator.adapters.db.results import readable
+from orchestrator.adapters.db.results import decode_readable_rows
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, JOBS
-from orchestrator.core.actions import Plan
-from orchestrator.core.lifecycle.group_spec import Roots
-from orchestrator.core.model.entities import Attempt, Job, World
-from orchestrator.core.model.holds import rests
-from orchestrator.core.model.states import AttemptState, Desired
+from orchestrator.core.actions import ReconcilePlan
+from orchestrator.core.lifecycle.group_spec import StorageLayout
+from orchestrator.core.model.entities import Attempt, ClusterView, Job
+from orchestrator.core.model.holds import is_paused_at_rung
+from orchestrator.core.model.states import AttemptState, DesiredJobState
 from orchestrator.core.placement import grants
 from orchestrator.core.placement.unchanged_jobs import RestingJobs
-from orchestrator.core.plan import plan
+from orchestrator.core.plan import plan_jobs
 from orchestrator.loop import reconciler
 from tests.simulation.checks import Violation
 
@@ -26,15 +26,15 @@ _open_jobs = SqlStore.open_jobs
 
 def check_shortcuts(patch: pytest.MonkeyPatch) -> None:
     """Check each pass from now on."""
-    patch.setattr(reconciler, "plan", checked_plan)
+    patch.setattr(reconciler, "plan_jobs", checked_plan)
     patch.setattr(SqlStore, "open_jobs", checked_read)
 
 
-def checked_plan(world: World, now: float, roots: Roots, resting: RestingJobs) -> Plan:
-    short = plan(world, now, roots, resting=resting)
+def checked_plan(world: ClusterView, now: float, roots: StorageLayout, resting: RestingJobs) -> ReconcilePlan:
+    short = plan_jobs(world, now, roots, resting=resting)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(grants, "_is_undisturbed", lambda *_: False)
-        full = plan(world, now, roots)
+        full = plan_jobs(world, now, roots)
     decided = {step.job.id for step in short.steps}
     full = replace(full, steps=tuple(step for step in full.steps if step.job.id in decided or step.changed or step.actions))
     if short != full:
@@ -44,10 +44,14 @@ def checked_plan(world: World, now: float, roots: Roots, resting: RestingJobs) -
 
 def checked_read(store: SqlStore) -> tuple[list[Job], dict[str, Attempt]]:
     found = _open_jobs(store)
-    attempts = {(one.job_id, one.number): one for one in readable(Attempt, ATTEMPTS, store._rows(select(ATTEMPTS)))}
+    attempts = {(one.job_id, one.number): one for one in decode_readable_rows(Attempt, ATTEMPTS, store._rows(select(ATTEMPTS)))}
     live = {one.job_id for one in attempts.values() if one.state is not AttemptState.ENDED}
-    jobs = readable(Job, JOBS, store._rows(select(JOBS).filter_by(kind="job").order_by(JOBS.c.created_at, JOBS.c.id)))
-    jobs = [job for job in jobs if (job.id in live or not job.state.final) and (job.desired is Desired.CANCEL or not rests(job))]
+    jobs = decode_readable_rows(Job, JOBS, store._rows(select(JOBS).filter_by(kind="job").order_by(JOBS.c.created_at, JOBS.c.id)))
+    jobs = [
+        job
+        for job in jobs
+        if (job.id in live or not job.state.final) and (job.desired is DesiredJobState.CANCEL or not is_paused_at_rung(job))
+    ]
     stored = jobs, {job.id: attempts[job.id, job.attempt] for job in jobs if (job.id, job.attempt) in attempts}
     if found != stored and repr(found) != repr(stored):  # NaN differs from itself
         raise Violation(f"the loop sees what is stored: {found} instead of {stored}")

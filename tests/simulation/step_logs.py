@@ -8,7 +8,7 @@ from itertools import pairwise
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import LastStep
 from workers.policy.diagnosis.incidents import needs_last_step
-from workers.policy.model.group import Group, Stage
+from workers.policy.model.group import CoordinatorState, Group
 
 
 class StepLogs:
@@ -19,7 +19,7 @@ class StepLogs:
         self._last: dict[str, dict[tuple[int, int], LastStep]] = defaultdict(dict)
 
     def launch(self, group: Group) -> None:
-        if group.stage is Stage.LAUNCHING and group.restore is not None:
+        if group.stage is CoordinatorState.LAUNCHING and group.restore is not None:
             self._first[group.spec.job_id][group.spec.attempt, group.generation.number] = group.restore.reached_step
 
     def add(self, spec: GroupSpec, generation: int, step: int, now: float) -> None:

@@ -12,8 +12,8 @@ import pytest
 from orchestrator.adapters.db import store
 from orchestrator.core.lifecycle import transitions
 from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.model.absence import OVER_AFTER_S, Absence, Missing
-from orchestrator.core.model.entities import GroupView, Presence
+from orchestrator.core.model.absence import OVER_AFTER_S, AbsenceKind, GroupAbsence
+from orchestrator.core.model.entities import GroupPresence, GroupView
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.loop import leadership
 from tests.simulation.checks import Violation
@@ -27,25 +27,25 @@ Patch = Callable[[pytest.MonkeyPatch], None]
 
 def removal_is_not_awaited(patch: pytest.MonkeyPatch) -> None:
     def removing(d: JobDecision, view: GroupView, removed: bool, problem: str | None) -> None:
-        real(d, replace(view, presence=Presence.ABSENT), True, problem)
+        real(d, replace(view, presence=GroupPresence.ABSENT), True, problem)
 
-    real = transitions._removing
-    patch.setattr(transitions, "_removing", removing)
+    real = transitions._handle_removal
+    patch.setattr(transitions, "_handle_removal", removing)
 
 
 def silence_is_death(patch: pytest.MonkeyPatch) -> None:
     def decide(job: Any, attempt: Any, view: GroupView | None, *rest: Any) -> Any:
-        if view is not None and view.presence is Presence.SILENT and attempt.state is not AttemptState.REMOVING:
-            view = replace(view, presence=Presence.ABSENT, absence=Absence(Missing.GROUP))
+        if view is not None and view.presence is GroupPresence.SILENT and attempt.state is not AttemptState.REMOVING:
+            view = replace(view, presence=GroupPresence.ABSENT, absence=GroupAbsence(AbsenceKind.GROUP))
         return real(job, attempt, view, *rest)
 
     real = transitions.decide_job
     patch.setattr(transitions, "decide_job", decide)
-    patch.setitem(OVER_AFTER_S, Missing.GROUP, 0.0)
+    patch.setitem(OVER_AFTER_S, AbsenceKind.GROUP, 0.0)
 
 
 def a_node_that_is_cut_off_is_dead(patch: pytest.MonkeyPatch) -> None:
-    patch.setitem(OVER_AFTER_S, Missing.NODE, 0.0)
+    patch.setitem(OVER_AFTER_S, AbsenceKind.NODE, 0.0)
 
 
 def a_clock_tells_for_how_long(patch: pytest.MonkeyPatch) -> None:
@@ -61,11 +61,11 @@ def a_clock_tells_for_how_long(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_lost_attempt_ends_the_job(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(transitions, "relaunch", lambda d: d.job_is(JobState.FAILED, "BudgetSpent", "", ended_at=d.now))
+    patch.setattr(transitions, "relaunch_job", lambda d: d.set_job_state(JobState.FAILED, "BudgetSpent", "", ended_at=d.now))
 
 
 def the_database_takes_an_old_fence(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(store, "guard", lambda connection, fence: None)
+    patch.setattr(store, "guard_lease", lambda connection, fence: None)
     patch.setattr(leadership, "HOLD_S", 1e9)
 
 
@@ -74,7 +74,7 @@ def a_lost_node_is_replaced_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 def every_job_may_shrink(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(active_nodes, "sizes", lambda group: list(range(group.spec.resources.nodes, 0, -1)))
+    patch.setattr(active_nodes, "list_allowed_sizes", lambda group: list(range(group.spec.resources.nodes, 0, -1)))
 
 
 TWO_COPIES = "one live group|nothing is left behind|a suspended job has no group"

@@ -9,12 +9,23 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.round_files import Verdict
+from keepstep.protocol.round_files import RoundVerdict
 from keepstep.snapshot.formats.slots import COMPLETE, NOTHING
 from keepstep.snapshot.writing import slot_rule
 from tests.simulation.rounds import Weather, World
 from workers.replication import round_rules
-from workers.replication.round_rules import PATIENCE_S, RETRY_S, TRIES, Answer, Call, Root, collected, decide, merged, oldest_usable
+from workers.replication.round_rules import (
+    PATIENCE_S,
+    RETRY_S,
+    TRIES,
+    RoundRequest,
+    RoundResponse,
+    RoundState,
+    collect_steps,
+    decide_round,
+    merge_responses,
+    oldest_usable_step,
+)
 
 FEWEST_SEEDS = 40
 
@@ -41,22 +52,22 @@ def test_steps_far_shorter_than_the_latency_still_become_safe() -> None:
 
 
 def _never_waits(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(slot_rule, "pending", lambda headers, verdict: None)
+    patch.setattr(slot_rule, "pending_step", lambda headers, verdict: None)
 
 
 def _overwrites_the_safe_step(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(slot_rule, "wants", lambda headers, verdict, step: True)
-    patch.setattr(slot_rule, "choose", lambda headers, verdict, limit, urgent: min(range(2), key=lambda i: headers[i].sequence))
+    patch.setattr(slot_rule, "wants_snapshot", lambda headers, verdict, step: True)
+    patch.setattr(slot_rule, "choose_slot", lambda headers, verdict, limit, urgent: min(range(2), key=lambda i: headers[i].sequence))
 
 
 def _releases_before_parity(patch: pytest.MonkeyPatch) -> None:
-    free_slots = slot_rule.free_slots
-    patch.setattr(slot_rule, "free_slots", lambda headers, verdict: free_slots(headers, replace(verdict, safe=verdict.agreed)))
-    patch.setattr(slot_rule, "wants", lambda headers, verdict, step: step >= verdict.next)
+    free_slots = slot_rule.list_free_slots
+    patch.setattr(slot_rule, "list_free_slots", lambda headers, verdict: free_slots(headers, replace(verdict, safe=verdict.agreed)))
+    patch.setattr(slot_rule, "wants_snapshot", lambda headers, verdict, step: step >= verdict.next)
 
 
 def _drops_parity_early(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Call, "parity_steps", frozenset())
+    patch.setattr(RoundRequest, "parity_steps", frozenset())
 
 
 def _has_no_margin(patch: pytest.MonkeyPatch) -> None:
@@ -81,51 +92,51 @@ def test_the_simulation_catches(mutate: Callable[[Any], None], weather: Weather,
 
 
 def test_slow_parity_is_given_up_and_tried_again_later() -> None:
-    def has(step: int) -> Answer:
-        return Answer(steps=frozenset({step}), progress=step)
+    def has(step: int) -> RoundResponse:
+        return RoundResponse(steps=frozenset({step}), progress=step)
 
-    root = decide(Root(Call(0, 1, Verdict(4, 4, 5), protected=4)), has(5), 0.0)
-    assert decide(root, Answer(waiting=True), PATIENCE_S) == root
-    root = decide(root, Answer(waiting=True, progress=70), now := PATIENCE_S + 1)
-    assert (root.call.verdict, root.call.protected) == (Verdict(5, 5, 71), 0)
+    root = decide_round(RoundState(RoundRequest(0, 1, RoundVerdict(4, 4, 5), protected=4)), has(5), 0.0)
+    assert decide_round(root, RoundResponse(waiting=True), PATIENCE_S) == root
+    root = decide_round(root, RoundResponse(waiting=True, progress=70), now := PATIENCE_S + 1)
+    assert (root.call.verdict, root.call.protected) == (RoundVerdict(5, 5, 71), 0)
     assert "took more than 120 s" in str(root.problem)
-    root = decide(root, has(71), now + 1)
-    assert (root.call.verdict, root.call.attempt) == (Verdict(71, 71, 72), 0)
-    root = decide(decide(root, has(72), now + RETRY_S), Answer(progress=72), now + RETRY_S)
+    root = decide_round(root, has(71), now + 1)
+    assert (root.call.verdict, root.call.attempt) == (RoundVerdict(71, 71, 72), 0)
+    root = decide_round(decide_round(root, has(72), now + RETRY_S), RoundResponse(progress=72), now + RETRY_S)
     assert (root.call.protected, root.problem) == (72, None)
 
 
 def test_a_step_that_a_rank_may_be_overwriting_is_not_reported() -> None:
     """Under the first verdict, the rank held step 5, so at step 30 it may have chosen the slot of step 20."""
     slots = [replace(NOTHING, state=COMPLETE, step=step, large=True) for step in (4, 5, 20)]
-    for before in (Verdict(4, 5, 5), Verdict(4, 5, 4)):
-        verdict = Verdict(5, 5, 18)
-        assert collected([slots], verdict, oldest_usable(before, verdict, 30)) == Answer(steps=frozenset())
+    for before in (RoundVerdict(4, 5, 5), RoundVerdict(4, 5, 4)):
+        verdict = RoundVerdict(5, 5, 18)
+        assert collect_steps([slots], verdict, oldest_usable_step(before, verdict, 30)) == RoundResponse(steps=frozenset())
 
 
 def test_one_failure_does_not_cost_the_protected_step() -> None:
     """A node that dies makes its group's parity fail, just when the older parity is needed."""
-    root = Root(Call(0, 1, Verdict(4, 5, 5), attempt=1, protected=4))
+    root = RoundState(RoundRequest(0, 1, RoundVerdict(4, 5, 5), attempt=1, protected=4))
     for _ in range(TRIES - 1):
-        root = decide(root, Answer(problem="the other node closed the connection"), 0.0)
+        root = decide_round(root, RoundResponse(problem="the other node closed the connection"), 0.0)
         assert (root.call.verdict.safe, root.call.protected) == (4, 4)
 
 
 @pytest.mark.parametrize("damaged", [False, True])
 def test_a_damaged_snapshot_costs_only_its_own_parity(damaged: bool) -> None:
-    root = Root(Call(0, 1, Verdict(4, 5, 5), attempt=TRIES, protected=4))
-    root = decide(root, merged([Answer(), Answer(problem="why", damaged=damaged)]), 0.0)
-    assert decide(root, Answer(steps=frozenset({6})), 0.0).call.attempt == damaged
+    root = RoundState(RoundRequest(0, 1, RoundVerdict(4, 5, 5), attempt=TRIES, protected=4))
+    root = decide_round(root, merge_responses([RoundResponse(), RoundResponse(problem="why", damaged=damaged)]), 0.0)
+    assert decide_round(root, RoundResponse(steps=frozenset({6})), 0.0).call.attempt == damaged
 
 
 def test_a_damaged_step_does_not_replace_the_safe_one_unless_the_next_is_damaged_too() -> None:
-    damaged = Answer(problem="why", damaged=True)
-    root = decide(Root(Call(0, 1, Verdict(4, 5, 5), attempt=TRIES, protected=4)), damaged, 0.0)
-    assert root.call == Call(0, 2, Verdict(4, 4, 6), protected=4)
-    root = decide(root, Answer(steps=frozenset({6})), 0.0)
-    assert decide(root, Answer(), 0.0).call.protected == 6
+    damaged = RoundResponse(problem="why", damaged=True)
+    root = decide_round(RoundState(RoundRequest(0, 1, RoundVerdict(4, 5, 5), attempt=TRIES, protected=4)), damaged, 0.0)
+    assert root.call == RoundRequest(0, 2, RoundVerdict(4, 4, 6), protected=4)
+    root = decide_round(root, RoundResponse(steps=frozenset({6})), 0.0)
+    assert decide_round(root, RoundResponse(), 0.0).call.protected == 6
     for _ in range(TRIES):
-        root = decide(root, damaged, 0.0)
+        root = decide_round(root, damaged, 0.0)
     assert (root.call.verdict.safe, root.call.protected) == (6, 0)
 
 

@@ -15,7 +15,7 @@ from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.frameworks.sharded_runs import ShardedRuns
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
-from workers.checkpoint.catalog import stage
+from workers.checkpoint.catalog import stage_checkpoint
 
 
 @pytest.fixture(scope="module")
@@ -84,7 +84,7 @@ def test_another_number_of_ranks_is_refused(runs: ShardedRuns) -> None:
     runs.run("zero2 elastic")
     assert "model has flat shards that fit only 2 ranks" in runs.warnings()
     url = store_checkpoint(runs.shm, runs.out / "storage", 12, 2)
-    assert "written by 2 ranks, but this job has 3" in stage(url, runs.shm, "staged", [0, 1, 2], 3).text
+    assert "written by 2 ranks, but this job has 3" in stage_checkpoint(url, runs.shm, "staged", [0, 1, 2], 3).text
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from transformers import BertTokenizer
 from trl import pack_dataset
 
 from keepstep.dataloading.streams import ExactStream, can_seek
-from keepstep.rank.stages.restore import indivisible
+from keepstep.rank.stages.restore import find_indivisible_part
 from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
 
 ROWS = 600
@@ -150,7 +150,7 @@ def test_a_state_that_the_dataset_saved_itself_still_loads(stream: Any) -> None:
 def test_a_bare_stream_gets_a_warning_and_refuses_a_resize(shm: Path, stream: Any) -> None:
     plain_run(shm).restore(data=stream)
     assert "leaves out buffered samples" in note_texts(shm, "StateNotSaved")
-    assert "would skip or repeat samples" in str(indivisible({"data": stream}))
+    assert "would skip or repeat samples" in str(find_indivisible_part({"data": stream}))
 
 
 def test_a_version_without_our_names_gets_a_warning(shm: Path) -> None:

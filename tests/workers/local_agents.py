@@ -17,19 +17,19 @@ from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.orders import (
     AgentOrder,
-    Close,
+    CloseAgent,
     LaunchRanks,
 )
 from workers.contract.secrets import Secrets
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
-from workers.coordinator.peer_addresses import wired
-from workers.policy.checkpoints.checkpointing import committing, take_results, tend
-from workers.policy.checkpoints.final_checkpoint import save_last
-from workers.policy.checkpoints.schedule import save_progress
-from workers.policy.model.actions import Action, StopRanks
-from workers.policy.model.checkpoint_actions import Task
-from workers.policy.model.group import Group, Stage, new_group
-from workers.policy.model.observation import AgentSeen, Observation, ranks_of
+from workers.coordinator.peer_addresses import build_launch_orders
+from workers.policy.checkpoints.checkpointing import apply_task_results, committing_generation, decide_checkpointing
+from workers.policy.checkpoints.final_checkpoint import save_final_checkpoint
+from workers.policy.checkpoints.schedule import sum_save_progress
+from workers.policy.model.actions import CoordinatorAction, StopRanks
+from workers.policy.model.checkpoint_actions import CheckpointTask
+from workers.policy.model.group import CoordinatorState, Group, new_group
+from workers.policy.model.observation import AgentObservation, GroupObservation, list_rank_reports
 from workers.policy.model.saved_group import SavedGroup
 
 NO_SECRETS = Secrets()
@@ -64,9 +64,11 @@ class Led:
     def __init__(self, given: GroupSpec, secrets: Secrets) -> None:
         self.spec = given
         self.agents = [Agent(given, node, "127.0.0.1", adopts=False, secrets=secrets, owner="tests") for node in given.nodes]
-        self.group: Group = change_group(new_group(given, time.time()), stage=Stage.TRAINING, training=True, started_at=time.time())
+        self.group: Group = change_group(
+            new_group(given, time.time()), stage=CoordinatorState.TRAINING, training=True, started_at=time.time()
+        )
         each = [partial(agent.apply, 1) for agent in self.agents]
-        self.tasks = CheckpointTasks(given, self.call, lambda: each, lambda: save_progress(self.seen().agents), time.time, lambda: None)
+        self.tasks = CheckpointTasks(given, self.call, lambda: each, lambda: sum_save_progress(self.seen().agents), time.time, lambda: None)
         self.generation = -1
 
     async def call(self, order: AgentOrder[Any], without: Collection[int] = ()) -> dict[int, Any]:
@@ -85,29 +87,29 @@ class Led:
                 agent.leader.accept(agent.leader.term)
             await asyncio.sleep(0.5)
 
-    def seen(self) -> Observation:
-        agents = tuple(AgentSeen(a.context.index, a.status()) for a in self.agents)
-        return Observation(agents, tasks=frozenset(self.tasks.running), storage_hangs=self.tasks.storage_hangs)
+    def seen(self) -> GroupObservation:
+        agents = tuple(AgentObservation(a.context.index, a.status()) for a in self.agents)
+        return GroupObservation(agents, tasks=frozenset(self.tasks.running), storage_hangs=self.tasks.storage_hangs)
 
     async def look(self) -> None:
         """One turn of the coordinator's loop, as far as checkpoints go."""
         seen = replace(self.seen(), results=self.tasks.results())
-        group, found = take_results(replace(self.group, ranks=ranks_of(self.group, seen)), seen, time.time())
-        self.group, following = tend(group, seen, time.time())
+        group, found = apply_task_results(replace(self.group, ranks=list_rank_reports(self.group, seen)), seen, time.time())
+        self.group, following = decide_checkpointing(group, seen, time.time())
         await self._act(*found, *following)
 
-    async def _act(self, *actions: Action) -> None:
-        self.tasks.committer.leading = committing(self.group)
+    async def _act(self, *actions: CoordinatorAction) -> None:
+        self.tasks.committer.leading = committing_generation(self.group)
         for action in actions:
             if isinstance(action, AgentOrder):
                 await self.call(action)
-            elif isinstance(action, Task):
+            elif isinstance(action, CheckpointTask):
                 self.tasks.start(action)
 
     async def save_last(self) -> str | None:
         """Return why the newest state of the ended ranks is not in storage, or None if it is."""
-        self.group = replace(self.group, stage=Stage.FINISHING, since=time.time())
-        while isinstance(last := save_last(self.group, self.seen(), time.time()), tuple):
+        self.group = replace(self.group, stage=CoordinatorState.FINISHING, since=time.time())
+        while isinstance(last := save_final_checkpoint(self.group, self.seen(), time.time()), tuple):
             await self._act(*last)
             await asyncio.sleep(0.01)
             await self.look()
@@ -134,7 +136,7 @@ class Led:
         self.generation += 1
         self.group = self.group.with_generation(number=self.generation)
         order = LaunchOrder(self.generation, restore, restore.step + 1, "127.0.0.1", 1, False)
-        orders = wired(order, self.spec, [agent.parts.port.address for agent in self.agents])
+        orders = build_launch_orders(order, self.spec, [agent.parts.port.address for agent in self.agents])
         for agent, own in zip(self.agents, orders, strict=True):
             await agent.apply(1, LaunchRanks(own), SavedGroup(1, self.generation, self.group))
 
@@ -160,4 +162,4 @@ async def led(given: GroupSpec, script: str = SCRIPT, secrets: Secrets = NO_SECR
         for task in (contact, *(task for agent in group.agents for task in agent._tasks)):
             task.cancel()
         for agent in group.agents:
-            await agent.apply(1, Close())
+            await agent.apply(1, CloseAgent())

@@ -21,11 +21,11 @@ from workers.agent.address import NodeGone
 from workers.agent.copy_holder import CopyHolder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
-from workers.contract.orders import Close
+from workers.contract.orders import CloseAgent
 from workers.contract.secrets import Secrets
 from workers.coordinator import agents
 from workers.coordinator.actor import Coordinator
-from workers.coordinator.arguments import Pickled, cut
+from workers.coordinator.arguments import PickledArgument, split_arguments
 
 
 class Actor:
@@ -40,7 +40,7 @@ class Actor:
         return SimpleNamespace(remote=lambda *args: asyncio.ensure_future(self._answer(order, *pickle.loads(pickle.dumps(args)))))
 
     async def close_agent(self) -> None:
-        await self.agent.apply(self.agent.leader.term, Close())
+        await self.agent.apply(self.agent.leader.term, CloseAgent())
 
     async def _answer(self, order: str, *args: Any) -> Any:
         await self.answers.wait()
@@ -68,23 +68,23 @@ class Group:
         patch.setattr(agents, "kill_holder", lambda key, place: self._loop.call_soon_threadsafe(self.kill_holder, place.index))
         patch.setattr(agents, "find_holders", lambda key, known: [actor for actor in self.holders.values() if not actor.died])
         self._lost: set[str] = set()
-        patch.setattr(agents, "address_of", self._address_of)
-        patch.setattr(agents, "release", lambda key, place: None)
-        patch.setattr(agents, "sweep_machine", lambda key, place: True)
+        patch.setattr(agents, "find_node_address", self._address_of)
+        patch.setattr(agents, "release_node", lambda key, place: None)
+        patch.setattr(agents, "clean_up_machine", lambda key, place: True)
         patch.setattr(agents, "RANKS_END_S", 0.0)
-        patch.setattr(agents, "reserved", lambda key: spec.nodes)
+        patch.setattr(agents, "list_reserved_nodes", lambda key: spec.nodes)
         patch.setattr(os, "_exit", self._exit)
         self.lead()
 
     def lead(self, fence: int = 1) -> None:
-        self.coordinator = Coordinator(*cut(self.spec, NO_SECRETS, fence))
+        self.coordinator = Coordinator(*split_arguments(self.spec, NO_SECRETS, fence))
 
-    def _make_agent(self, spec: Pickled[GroupSpec], place: NodePlace, secrets: Secrets) -> Actor:
+    def _make_agent(self, spec: PickledArgument[GroupSpec], place: NodePlace, secrets: Secrets) -> Actor:
         """Called in a thread; the agent's tasks belong to the loop."""
         self._address_of(place.node_id)
         return asyncio.run_coroutine_threadsafe(self._agent(pickle.loads(pickle.dumps(spec)), place, secrets), self._loop).result()
 
-    def _make_holder(self, spec: Pickled[GroupSpec], place: NodePlace) -> Actor:
+    def _make_holder(self, spec: PickledArgument[GroupSpec], place: NodePlace) -> Actor:
         async def make() -> Actor:
             if place.index not in self.holders or self.holders[place.index].died:
                 holder: Any = CopyHolder(spec.value, place, "127.0.0.1", "tests")

@@ -22,8 +22,8 @@ from workers.contract.secrets import Secrets
 from workers.launchers.warm_inventory import find_process
 from workers.launchers.warm_launchers import WarmLauncher
 from workers.network.interfaces import LOOPBACK
-from workers.preparation.runtime import NODE_RUNTIME, Runtime
-from workers.system.processes import make_folders, node_mark, sweep, temporary_folder
+from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
+from workers.system.processes import clean_up_group, make_folders, node_mark, temporary_folder
 
 NO_SECRETS = Secrets()
 Seen = TypeVar("Seen")
@@ -64,7 +64,7 @@ class Ranked:
         async with asyncio.timeout(120):
             while True:
                 with contextlib.suppress(OSError, ValueError):
-                    self.ranks.read_boards()
+                    self.ranks.read_status_pages()
                 if found := look():
                     return found
                 await asyncio.sleep(0.02)
@@ -87,7 +87,7 @@ class Ranked:
 
 @contextlib.asynccontextmanager
 async def ranked(
-    home: Path, script: str, ranks: int = 1, warm: WarmLauncher | None = None, runtime: Runtime = NODE_RUNTIME, **changes: Any
+    home: Path, script: str, ranks: int = 1, warm: WarmLauncher | None = None, runtime: PreparedRuntime = NODE_RUNTIME, **changes: Any
 ) -> AsyncIterator[Ranked]:
     """The ranks of generation 0 have been launched; at the end nothing of them is left."""
     one = Ranked(home, script, ranks, **changes)
@@ -101,4 +101,4 @@ async def ranked(
         yield one
     finally:
         one.close()
-        sweep(one.context.spec.key)
+        clean_up_group(one.context.spec.key)

@@ -9,27 +9,27 @@ import dataclasses
 from dataclasses import replace
 from typing import Any
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from keepstep.snapshot.formats.slots import StoredSnapshot
 from workers.contract.agent_messages import (
     AgentStatus,
-    CheckpointFound,
+    CatalogEntry,
     CheckpointProblem,
     LaunchOrder,
     ProcessStack,
     RankStacks,
     RestoreOrder,
-    Unfit,
+    RestoreRejection,
 )
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Success, Timeouts
 from workers.contract.messages import CheckpointRecord, FailureClass, Incident, NodePlace, RankReport, RankState
 from workers.contract.protection import ProtectionState, StartHistory, StartKind
-from workers.policy.model.actions import Launch, StopRanks, TerminateRanks
+from workers.policy.model.actions import LaunchGeneration, StopRanks, TerminateRanks
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
-from workers.policy.model.group import Decision, Group, Stage, new_group
-from workers.policy.model.group_state import EndRequest, Recovery
-from workers.policy.model.observation import AGENT_RETURN_S, AgentSeen, Observation
+from workers.policy.model.group import CoordinatorState, Group, GroupDecision, new_group
+from workers.policy.model.group_state import EndRequest, RecoveryProgress
+from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, GroupObservation
 
 NOW = 1_800_000_000.0
 GENERATION = 3
@@ -76,7 +76,7 @@ def change_group(before: Group, **changes: Any) -> Group:
     return replace(before, **parts, **changes)
 
 
-def group(stage: Stage, since: float = NOW - 10, **changes: Any) -> Group:
+def group(stage: CoordinatorState, since: float = NOW - 10, **changes: Any) -> Group:
     """In generation 3; ``given`` replaces the spec."""
     fields: dict[str, Any] = {
         "generation": GENERATION,
@@ -145,48 +145,48 @@ def status(index: int, *ranks: RankReport, **changes: Any) -> AgentStatus:
         "pinned": {},
         "metrics": {},
         "silent": ages,
-        "inbox": InboxAddress("127.0.0.1", 5000 + index, "token"),
+        "inbox": PeerAddress("127.0.0.1", 5000 + index, "token"),
         "fenced": GENERATION - bool(ranks),
     }
     return AgentStatus(index=index, ranks=ranks, **fields | changes)
 
 
-def look(*agents: AgentStatus | AgentSeen, **changes: Any) -> Observation:
-    return Observation(tuple(a if isinstance(a, AgentSeen) else AgentSeen(a.index, a) for a in agents), **changes)
+def look(*agents: AgentStatus | AgentObservation, **changes: Any) -> GroupObservation:
+    return GroupObservation(tuple(a if isinstance(a, AgentObservation) else AgentObservation(a.index, a) for a in agents), **changes)
 
 
-def ranks_seen(*ranks: RankReport, **changes: Any) -> Observation:
+def ranks_seen(*ranks: RankReport, **changes: Any) -> GroupObservation:
     """One rank per node."""
     return look(*(status(r.node_index, r) for r in ranks), **changes)
 
 
-def idle(**changes: Any) -> Observation:
+def idle(**changes: Any) -> GroupObservation:
     """Both nodes answer and run nothing."""
     each = {name: changes.pop(name) for name in ("ready", "stopped", "staged", "stuck", "fenced") if name in changes}
     return look(status(0, **each), status(1, **each), **changes)
 
 
-def with_memory(*steps_of_each: tuple[int, ...], **changes: Any) -> Observation:
+def with_memory(*steps_of_each: tuple[int, ...], **changes: Any) -> GroupObservation:
     """One tuple of snapshot steps per rank."""
     return look(*(status(i, holdings=tuple(held(i, s) for s in steps)) for i, steps in enumerate(steps_of_each)), **changes)
 
 
-def unfit(text: str, why: Unfit = Unfit.DAMAGED) -> CheckpointProblem:
+def unfit(text: str, why: RestoreRejection = RestoreRejection.DAMAGED) -> CheckpointProblem:
     return CheckpointProblem(why, text)
 
 
-def found(step: int, damage: str | None = None, why: Unfit = Unfit.DAMAGED) -> CheckpointFound:
-    return CheckpointFound(f"/storage/job-x/checkpoints/{step}", step, unfit(damage, why) if damage else None)
+def found(step: int, damage: str | None = None, why: RestoreRejection = RestoreRejection.DAMAGED) -> CatalogEntry:
+    return CatalogEntry(f"/storage/job-x/checkpoints/{step}", step, unfit(damage, why) if damage else None)
 
 
 def committed(step: int) -> CheckpointRecord:
     return CheckpointRecord("job-x", 1, GENERATION, step, f"/storage/job-x/checkpoints/{step}", 8, 2, 2, NOW - 60, 0.1)
 
 
-def recovery(at: float = NOW - 1, decided_at: float = NOW - 0.9, stopped_at: float | None = NOW - 0.8, **changes: Any) -> Recovery:
+def recovery(at: float = NOW - 1, decided_at: float = NOW - 0.9, stopped_at: float | None = NOW - 0.8, **changes: Any) -> RecoveryProgress:
     fields: dict[str, Any] = {"last_step": 40, "blamed_rank": 1, **changes}
     incident = Incident("job-x", 1, GENERATION - 1, at, "signal", FailureClass.INFRASTRUCTURE, "said", "restart_in_place", **fields)
-    return Recovery(incident, decided_at, stopped_at)
+    return RecoveryProgress(incident, decided_at, stopped_at)
 
 
 def order(restore: RestoreOrder = NOTHING, **changes: Any) -> LaunchOrder:
@@ -201,22 +201,22 @@ def stacks(number: int, *frames: str, place: str | None = None, children: tuple[
     return RankStacks(number, own, children, "\n".join(frames))
 
 
-def short(decision: Decision) -> tuple[Any, ...]:
+def short(decision: GroupDecision) -> tuple[Any, ...]:
     """(stage, actions, reason)"""
     return decision.group.stage, decision.actions, decision.reason
 
 
-def said(decision: Decision) -> list[str]:
+def said(decision: GroupDecision) -> list[str]:
     return [e.reason for e in decision.group.log.events]
 
 
 STOP, TERMINATE, SAVE = (StopRanks(GENERATION),), (TerminateRanks(GENERATION),), (SaveCheckpoint(GENERATION, 40, last=True),)
-TRAINS = group(Stage.TRAINING, training=True, started_at=NOW - 15)
-STARTS = group(Stage.TRAINING)
+TRAINS = group(CoordinatorState.TRAINING, training=True, started_at=NOW - 15)
+STARTS = group(CoordinatorState.TRAINING)
 VICTIM = ended(0, 1, NOW - 0.1, error=error("RuntimeError", PEER_GONE))
 RAISED = ended(1, 1, error=error("ValueError", "bad sample"))
 KILLED = ended(1, -9)
-DIED = AgentSeen(1, status(1, rank(1)), NOW - 0.05, died=True)
+DIED = AgentObservation(1, status(1, rank(1)), NOW - 0.05, died=True)
 LEFT = replace(DIED, node_lost=True)
 STUCK = status(1, rank(1, signaled_by_us=True), stuck=(101,))
 LATE = NOW - AGENT_RETURN_S - 1
@@ -226,5 +226,5 @@ STORAGE_30 = RestoreOrder(Source.STORAGE, 30, found(30).url)
 NEXT = GENERATION + 1
 
 
-def launch(restore: RestoreOrder, await_step: int = 41) -> tuple[Launch]:
-    return (Launch(NEXT, restore, await_step),)
+def launch(restore: RestoreOrder, await_step: int = 41) -> tuple[LaunchGeneration]:
+    return (LaunchGeneration(NEXT, restore, await_step),)

@@ -15,22 +15,22 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 
-from keepstep.common.network.untrusted_peers import _is_trusted, trust
-from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.common.network.untrusted_peers import _is_trusted, set_trusted_peers
+from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.report import Source
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.reporting.metric_buffer import GROWTH, MetricBuffer
 from keepstep.reasons import EventReason
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.formats.slots import list_snapshots
 from keepstep.snapshot.writing import slot_file, writer
 from tests.workers import make
 from tests.workers.local_agents import led_spec
 from workers.agent.actor import Agent
 from workers.contract.group_spec import GroupSpec
-from workers.policy.model.group import Stage
-from workers.policy.model.observation import Note
+from workers.policy.model.group import CoordinatorState
+from workers.policy.model.observation import AgentEvent
 from workers.policy.restart import is_known_cleaning
-from workers.system.descriptors import closing
+from workers.system.descriptors import closing_fd
 
 if TYPE_CHECKING:
     from tests.workers.local_group import Group
@@ -63,8 +63,8 @@ while True:
     ],
 )
 def test_one_cleaning_of_many_nodes_is_one_event(said: EventReason, age_s: float, noted: EventReason, known: bool) -> None:
-    group = make.group(Stage.TRAINING).say(make.NOW - age_s, said, "on node 1")
-    assert is_known_cleaning(group, Note(noted, "on node 2"), make.NOW) is known
+    group = make.group(CoordinatorState.TRAINING).say(make.NOW - age_s, said, "on node 1")
+    assert is_known_cleaning(group, AgentEvent(noted, "on node 2"), make.NOW) is known
 
 
 @pytest.mark.parametrize(("free", "kept"), [([1 << 30] * 2, [(1, True), (2, False)]), ([0, 1 << 30], [(2, False)]), ([0, 0], [])])
@@ -81,7 +81,7 @@ def test_slots_return_as_far_as_they_fit(tmp_path: Path, monkeypatch: pytest.Mon
     answers = iter(free)
     monkeypatch.setattr(slot_file, "free_bytes", lambda _: next(answers))
     snapshots.recreate_slots()
-    assert [(held.step, held.pinned) for held in holdings(shm, [0], verify=True) if held.valid] == kept
+    assert [(held.step, held.pinned) for held in list_snapshots(shm, [0], verify=True) if held.valid] == kept
     assert snapshots.write(3, {"w": np.full(10, 3)}, {}, pin=False)
 
 
@@ -142,7 +142,7 @@ def test_checkpoints_go_on_and_a_kill_loses_no_step(tmp_path: Path, monkeypatch:
         for agent in agents:
             assert StatusPage.open(NodeFiles(agent.context.shm).status_page(agent.context.index)).step >= 6
             for folder in (agent.context.shm, agent.context.tmp):
-                with closing(os.open(folder, os.O_RDONLY)) as held, pytest.raises(BlockingIOError):
+                with closing_fd(os.open(folder, os.O_RDONLY)) as held, pytest.raises(BlockingIOError):
                     fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as systemd-tmpfiles does
         os.kill(agents[1].ranks.pids()[1], signal.SIGKILL)
         await group.until(lambda: group.coordinator.group.generation.number == 1, WAIT_S)
@@ -207,7 +207,7 @@ def test_a_status_does_not_grow_with_restarts(tmp_path: Path, monkeypatch: pytes
 @as_root
 def test_files_that_a_stranger_has_planted_are_neither_believed_nor_filled(tmp_path: Path) -> None:
     files = NodeFiles(tmp_path)
-    trust(tmp_path, ["127.0.0.1"], "")
+    set_trusted_peers(tmp_path, ["127.0.0.1"], "")
     assert _is_trusted(tmp_path, ip_address("127.0.0.1"), is_local=True)
     for file in (files.trusted(), files.snapshot(0, 0)):
         file.touch()
@@ -216,7 +216,7 @@ def test_files_that_a_stranger_has_planted_are_neither_believed_nor_filled(tmp_p
     with pytest.raises(PermissionError):
         slot_file.SlotFile(files.snapshot(0, 0))._map(100)
     (tmp_path / "group.new").symlink_to(tmp_path / "victim")
-    write_whole(files.coordinator_state(), b"state")
+    write_atomically(files.coordinator_state(), b"state")
     assert not (tmp_path / "victim").exists()
 
 
@@ -228,7 +228,7 @@ def test_a_job_leaves_a_folder_that_a_stranger_has_taken(tmp_path: Path, monkeyp
 
     async def story(group: Group) -> None:
         os.chown(tmp_path / "shm", STRANGER, STRANGER)  # so its snapshots are perfect forgeries
-        await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, WAIT_S)
+        await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED, WAIT_S)
         ended = group.coordinator.group
         assert (ended.result.outcome, ended.stored.checkpoints) == ("LOST", ())
         assert f"belongs to user {STRANGER}" in ended.result.message

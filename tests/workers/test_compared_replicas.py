@@ -15,7 +15,7 @@ from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.checkpoint_format import MANIFEST, parse_manifest
 from tests.workers.local_agents import led_spec
 from workers.contract.messages import Origin, Outcome
-from workers.policy.model.group import Group, Stage
+from workers.policy.model.group import CoordinatorState, Group
 
 pytestmark = pytest.mark.slow
 
@@ -113,7 +113,7 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
         fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "every_steps": 12, "env": {"CASE": case}}
         fields |= {"snapshot_every_steps": 1} if case in ("late", "kill") else {}
         async with coordinated(led_spec(tmp_path, nodes, processes_per_node=ranks // nodes, **fields), monkeypatch, SCRIPT) as local:
-            await local.until(lambda: local.coordinator.group.stage is Stage.ENDED, 240)
+            await local.until(lambda: local.coordinator.group.stage is CoordinatorState.ENDED, 240)
             group = local.coordinator.group
         assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 20), [event.message for event in group.log.events]
         assert read_format(group) == (3 if case in ("inner", "no_sync", "late", "post_local") else 2)
@@ -178,7 +178,7 @@ def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monk
 
     async def main() -> Group:
         async with coordinated(led_spec(tmp_path / "resized", processes_per_node=ranks, **fields), monkeypatch, SCRIPT + RESIZED) as local:
-            await local.until(lambda: local.coordinator.group.stage is Stage.ENDED, 240)
+            await local.until(lambda: local.coordinator.group.stage is CoordinatorState.ENDED, 240)
             return local.coordinator.group
 
     group = asyncio.run(main())
@@ -201,7 +201,7 @@ def test_a_difference_at_the_end_of_a_stage_costs_a_sharded_one_no_checkpoint(tm
     async def main() -> Group:
         spec = led_spec(tmp_path, 2, processes_per_node=1, framework="pytorch", strategy="ddp", every_steps=4)
         async with coordinated(spec, monkeypatch, TWO_STAGES) as local:
-            await local.until(lambda: local.coordinator.group.stage is Stage.ENDED, 240)
+            await local.until(lambda: local.coordinator.group.stage is CoordinatorState.ENDED, 240)
             return local.coordinator.group
 
     group = asyncio.run(main())

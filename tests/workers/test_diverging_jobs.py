@@ -12,13 +12,13 @@ import pytest
 import keepstep
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
-from workers.checkpoint.catalog import catalog, mark_abandoned
+from workers.checkpoint.catalog import list_checkpoints, mark_abandoned
 from workers.contract.messages import GroupReport, Outcome
 from workers.contract.protection import Rollback
-from workers.metrics.history import JobHistory
+from workers.metrics.history import JobMetricReader
 from workers.policy.integrity.divergence import handle_divergence
-from workers.policy.model.group import Group, Stage, Turn
-from workers.policy.model.observation import Observation
+from workers.policy.model.group import CoordinatorState, Group, Transition
+from workers.policy.model.observation import GroupObservation
 
 pytestmark = pytest.mark.slow
 SCRIPT = """
@@ -45,7 +45,7 @@ def train(
 
     async def run() -> GroupReport:
         async with coordinated(led_spec(storage, env=env, **{"every_steps": 100} | changes), patch, script) as group:
-            await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, 120)
+            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED, 120)
             return await group.coordinator.report()
 
     return asyncio.run(run())
@@ -64,12 +64,12 @@ def test_a_rollback_cures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, facto
     reasons = [event.reason for event in report.events]
     assert (report.outcome, report.failures, reasons.count("Diverged"), "ResumeDiffers" in reasons) == (Outcome.SUCCEEDED, (), 1, False)
     assert [incident.resumed_step for incident in report.incidents] == [resumed]
-    stored = [found for found in catalog(str(tmp_path)) if found.record]
+    stored = [found for found in list_checkpoints(str(tmp_path)) if found.record]
     assert [(found.step, found.record.ruined) for found in stored] == [(250, False), (200, False), (100, False)]
     np.testing.assert_allclose(keepstep.load(stored[0].url).read("state")["w"], 0.99**250)
     assert any(tmp_path.glob(f"checkpoints/abandoned-after-{resumed}-a1-g0"))
     mark_abandoned(str(tmp_path), Rollback("non_finite", 1, 1, 200, 201))
-    assert [found.step for found in catalog(str(tmp_path)) if found.record and found.record.ruined] == [250]
+    assert [found.step for found in list_checkpoints(str(tmp_path)) if found.record and found.record.ruined] == [250]
 
 
 def test_nan_that_returns_ends_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,8 +84,8 @@ def test_a_rise_on_the_last_rank_warns_and_has_a_curve(tmp_path: Path, monkeypat
     report = train(tmp_path, monkeypatch, "1000", 130, nodes=2, keep_last=2)
     (warning,) = [event.message for event in report.events if event.reason == "Diverged"]
     assert (report.outcome, report.incidents, "after step 129" in warning) == (Outcome.SUCCEEDED, (), True)
-    assert catalog(str(tmp_path))[-1].step == 100
-    history = JobHistory(str(tmp_path))
+    assert list_checkpoints(str(tmp_path))[-1].step == 100
+    history = JobMetricReader(str(tmp_path))
     for curves in (history.overview((), 0, 999, 999), history.page((), 0)[0]):
         assert (len(curves["loss"]), curves["rank"][-1, 2]) == (250, 0)
 
@@ -135,7 +135,7 @@ def test_a_new_stage_does_not_hide_nan(tmp_path: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.parametrize("killed_at", [140, pytest.param(250, marks=pytest.mark.exhaustive)])
 def test_nan_that_no_coordinator_saw_shows_after_the_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed_at: int) -> None:
-    def miss_the_first(group: Group, *arguments: Any) -> Turn | None:
+    def miss_the_first(group: Group, *arguments: Any) -> Transition | None:
         return handle_divergence(group, *arguments) if group.generation.number else None
 
     monkeypatch.setattr("workers.policy.restart.handle_divergence", miss_the_first)
@@ -147,7 +147,7 @@ def test_nan_that_no_coordinator_saw_shows_after_the_restart(tmp_path: Path, mon
 
 
 def test_a_rise_that_no_coordinator_saw_shows_without_another_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def miss_the_first(group: Group, seen: Observation, now: float) -> Turn | None:
+    def miss_the_first(group: Group, seen: GroupObservation, now: float) -> Transition | None:
         is_new = any(agent.status and agent.status.rise and agent.status.rise.generation for agent in seen.agents)
         return handle_divergence(group, seen, now) if is_new else None
 

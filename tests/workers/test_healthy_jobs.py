@@ -13,8 +13,8 @@ from keepstep.reasons import RECURRING
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import Outcome
-from workers.metrics.history import JobHistory
-from workers.policy.model.group import Group, Stage
+from workers.metrics.history import JobMetricReader
+from workers.policy.model.group import CoordinatorState, Group
 
 STEPS = 600
 HEAD = f"""
@@ -79,7 +79,7 @@ def test_no_alarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str, ra
 
     async def train() -> Group:
         async with coordinated(spec, monkeypatch, SCRIPTS[case]) as local:
-            await local.until(lambda: local.coordinator.group.stage is Stage.ENDED, 300)
+            await local.until(lambda: local.coordinator.group.stage is CoordinatorState.ENDED, 300)
             return local.coordinator.group
 
     group = asyncio.run(train())
@@ -87,7 +87,7 @@ def test_no_alarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str, ra
     assert [event.message for event in group.log.events if event.reason in {*RECURRING, "NonFinite"}] == []
     assert not any(checkpoint.ruined for checkpoint in group.stored.checkpoints)
     assert [rank.finite_step for rank in group.ranks] == [STEPS] * ranks  # the checks have run
-    assert len(JobHistory(str(tmp_path)).overview((), 0, STEPS, 999)["loss"]) == STEPS
+    assert len(JobMetricReader(str(tmp_path)).overview((), 0, STEPS, 999)["loss"]) == STEPS
     if case == "float16":
         scales = re.findall(r"torch.float16 (\S+)", next(tmp_path.rglob("rank-0.log")).read_text())
         assert sum(after < before for before, after in pairwise(map(float, scales))) > 50  # overflows

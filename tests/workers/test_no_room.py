@@ -14,9 +14,9 @@ from tests.workers.local_ranks import ranked
 from tests.workers.make import NOW, group
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis.incidents import new_incident
-from workers.policy.diagnosis.verdict import judge
-from workers.policy.model.group import Stage
-from workers.policy.recovery.budget import charge
+from workers.policy.diagnosis.verdict import judge_failure
+from workers.policy.model.group import CoordinatorState
+from workers.policy.recovery.budget import charge_failure
 
 pytestmark = pytest.mark.slow
 
@@ -34,11 +34,11 @@ def test_the_job_fails_for_lack_of_memory_at_the_second_try(tmp_path: Path) -> N
             return (await one.all_ended())[0]
 
     report = asyncio.run(rank())
-    verdict = judge([report])
-    assert verdict.kind == judge([replace(report, error=None)]).kind == FailureClass.OUT_OF_MEMORY
+    verdict = judge_failure([report])
+    assert verdict.kind == judge_failure([replace(report, error=None)]).kind == FailureClass.OUT_OF_MEMORY
     for words in ("needs 115,345,120 MiB on this node", "MiB are available", "Enlarge shared memory", "checkpoint.every_seconds to null"):
         assert words in verdict.evidence
-    once, stop = charge(group(Stage.TRAINING), NOW, verdict)
+    once, stop = charge_failure(group(CoordinatorState.TRAINING), NOW, verdict)
     assert stop is None
-    assert charge(once, NOW + 1, verdict)[1][0] == Reason.NO_PROGRESS
+    assert charge_failure(once, NOW + 1, verdict)[1][0] == Reason.NO_PROGRESS
     assert not gives_strike(new_incident(once, verdict, "node", NOW))

@@ -11,7 +11,7 @@ import pytest
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import GroupReport
-from workers.policy.model.group import Stage
+from workers.policy.model.group import CoordinatorState
 
 pytestmark = pytest.mark.slow
 exhaustive = pytest.mark.exhaustive
@@ -64,11 +64,11 @@ BOTH = "python train.py --name a & python train.py --name b & wait"
 LATE_OWNER = "(while [ -e go -a ! -e steps-b1 ]; do sleep 0.1; done; python train.py --name a) & python train.py --name b & wait"
 STAGES = """
 import os, sys, keepstep.run
-from keepstep.integrations.trainers.fallback import StepDown
+from keepstep.integrations.trainers.fallback import StepDownHandler
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 generation, run = int(os.environ["KEEPSTEP_GENERATION"]), keepstep.run.current_or_start("plain")
 def train(name):
-    way = StepDown()
+    way = StepDownHandler()
     fall_back = lambda *words: way.announce(ProtectionReport(ProtectionLevel.NONE, *words))
     if (earlier := way.recall()) and way.repeat(earlier, has_checkpoint="OWN" in os.environ):
         return fall_back(earlier.reason)
@@ -95,7 +95,7 @@ def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     async def run(script: str, command: str, **fields: Any) -> tuple[GroupReport, dict[str, str]]:
         spec = led_spec(tmp_path, processes_per_node=1, snapshot_every_steps=1, command=("sh", "-c", command), **fields)
         async with coordinated(spec, monkeypatch, script) as group:
-            await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, within=240)
+            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED, within=240)
             return await group.coordinator.report(), read_steps(tmp_path)
 
     return lambda *args, **fields: asyncio.run(run(*args, **fields))
@@ -142,12 +142,12 @@ def test_the_other_stages_keep_their_state_if_one_cannot_be_saved(run_job: Any, 
 
 TRIALS = """
 import os, sys, keepstep.run
-from keepstep.integrations.trainers.fallback import StepDown
+from keepstep.integrations.trainers.fallback import StepDownHandler
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.state.stage_hyperparameters import Hyperparameters
+from keepstep.state.stage_hyperparameters import HyperparameterHashes
 generation, run = int(os.environ["KEEPSTEP_GENERATION"]), keepstep.run.current_or_start("plain")
 def train(name):
-    way = StepDown(Hyperparameters(is_automatic=True).add(name=lambda: name))
+    way = StepDownHandler(HyperparameterHashes(is_automatic=True).add(name=lambda: name))
     run._session.stages.upcoming = way.hyperparameters
     with way.guard(run._session, lambda *words: way.announce(ProtectionReport(ProtectionLevel.NONE, *words))):
         assert run.restore(state={"of": name}).state["of"] == name

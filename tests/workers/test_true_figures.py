@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle import overdue_saves
-from orchestrator.core.model.entities import GroupView, Presence
-from orchestrator.core.notifications.messages import about_job
+from orchestrator.core.model.entities import GroupPresence, GroupView
+from orchestrator.core.notifications.messages import build_job_notifications
 from tests.orchestrator import make
 from tests.orchestrator.decisions import look, running
 from tests.workers.local_agents import led_spec
-from workers.metrics.history import History
+from workers.metrics.history import SegmentStore
 
 pytestmark = pytest.mark.slow
 WAIT_S = 90.0
@@ -53,7 +53,7 @@ def test_ranks_train_unseen_and_are_lost_with_their_agent(tmp_path: Path, allow:
             await local.until(lambda: local.coordinator.group.progress.best_step == 23, WAIT_S)
             local.kill()
             allow("35")
-            await local.until(lambda: (last := History(spec.storage_url).last_step()) and last.step == 35, WAIT_S)
+            await local.until(lambda: (last := SegmentStore(spec.storage_url).last_step()) and last.step == 35, WAIT_S)
             seen_at = time.time()
             await local.kill_agent(0)
             allow("0")
@@ -76,7 +76,7 @@ def test_checkpoints_that_stop_send_a_notice(tmp_path: Path, allow: Allow, monke
     from tests.workers.local_group import coordinated
 
     monkeypatch.setattr(overdue_saves, "STORAGE_GRACE_S", 0.0)
-    step = JobStep(running(spec=make.spec(checkpoint={"every_steps": 5})), make.attempt())
+    step = JobUpdate(running(spec=make.spec(checkpoint={"every_steps": 5})), make.attempt())
 
     async def story() -> None:
         async with coordinated(led_spec(tmp_path, 2, every_steps=5), monkeypatch, SCRIPT) as local:
@@ -90,12 +90,12 @@ def test_checkpoints_that_stop_send_a_notice(tmp_path: Path, allow: Allow, monke
             def is_reported() -> bool:
                 nonlocal step
                 report = local.coordinator.shell.report(local.coordinator._observation(), time.time())
-                step = look(step.job, step.attempt, GroupView(Presence.PRESENT, report))
-                return bool(about_job(step))
+                step = look(step.job, step.attempt, GroupView(GroupPresence.PRESENT, report))
+                return bool(build_job_notifications(step))
 
             allow("100000")
             await local.until(is_reported, WAIT_S)
 
     asyncio.run(story())
-    assert "but its checkpoints are overdue" in about_job(step)[0].text
+    assert "but its checkpoints are overdue" in build_job_notifications(step)[0].text
     assert re.search(r"Last error: step \d+: ", step.events[-1].message)

@@ -14,13 +14,13 @@ from safetensors.numpy import load_file
 
 from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.checkpoint_format import rank_file
-from keepstep.snapshot.formats.slots import headers
+from keepstep.snapshot.formats.slots import iter_headers
 from tests.workers.local_agents import led_spec
 from tests.workers.replication.ports import flip
 from workers.agent.actor import Agent
 from workers.contract.messages import Grant, NodePlace
 from workers.contract.timesheet import Bucket
-from workers.policy.model.group import Group, Stage
+from workers.policy.model.group import CoordinatorState, Group
 
 if TYPE_CHECKING:
     from tests.workers import local_group
@@ -149,7 +149,9 @@ def test_a_resume_that_differs_saves_the_state_from_before(play: Play, steps: in
         assert await job.kill() == 2
         job.allow(6)
         await job.until(
-            lambda: job.group.stored.checkpoints and job.group.generation.training and (steps > 6 or job.group.stage is Stage.ENDED)
+            lambda: (
+                job.group.stored.checkpoints and job.group.generation.training and (steps > 6 or job.group.stage is CoordinatorState.ENDED)
+            )
         )
         assert job.outcomes() == [(2, 0, 1, "differs")]
         assert job.saved_weights() == ({3: 6} if steps > 6 else {3: 6, 6: 13})
@@ -189,7 +191,7 @@ def test_the_newest_state_survives_a_lost_node_during_the_repeat(play: Play, env
 def test_a_replacement_gets_both_steps_and_the_other_nodes_compare(play: Play, env: dict[str, str]) -> None:
     async def story(job: Job) -> None:
         assert await job.replace(1) == 2
-        assert {header.step: header.pinned for *_, header in headers(job.agents[1].context.shm, [1])} == {2: False, 3: True}
+        assert {header.step: header.pinned for *_, header in iter_headers(job.agents[1].context.shm, [1])} == {2: False, 3: True}
         await job.train(4)
         await job.train(5)
         assert job.outcomes() == [(2, 0, 1, "exact")]
@@ -223,7 +225,7 @@ def test_a_step_that_fails_when_repeated_costs_nothing(play: Play) -> None:
 @pytest.mark.parametrize(("damaged", "restored"), [(2, 3), (3, 2)])
 def test_a_damaged_snapshot_does_not_cost_the_other_one(play: Play, damaged: int, restored: int) -> None:
     async def story(job: Job) -> None:
-        flip(next(path for *_, path, header in headers(job.agents[0].context.shm, [0]) if header.step == damaged), 10**7)
+        flip(next(path for *_, path, header in iter_headers(job.agents[0].context.shm, [0]) if header.step == damaged), 10**7)
         assert await job.kill() == restored
         await job.train(4)
         assert job.outcomes()[0][:3] == (restored, 3 - restored, 0)
@@ -236,7 +238,7 @@ def test_a_stop_during_the_repeat_saves_the_newest_state(play: Play) -> None:
     async def story(job: Job) -> None:
         assert await job.kill() == 2
         await job.local.coordinator.end(0.0, True, 1)
-        await job.until(lambda: job.group.stage is Stage.ENDED)
+        await job.until(lambda: job.group.stage is CoordinatorState.ENDED)
         assert job.saved_weights() == {3: 6}
 
     play(story)
@@ -257,7 +259,7 @@ run.step(head=head + 1)
         await job.until((tmp_path / "work" / "trained").exists)
         assert await job.kill() == restored
         job.allow(4)
-        await job.until(lambda: job.group.stage is Stage.ENDED)
+        await job.until(lambda: job.group.stage is CoordinatorState.ENDED)
         assert job.saved_weights()[4] == 6
 
     play(story, script=SCRIPT + second, env={"STEPS": "3"})
@@ -283,7 +285,7 @@ def test_a_script_that_ends_in_the_repeat_exports_the_newest_state(play: Play, t
             (tmp_path / "work" / "stop").touch()
         assert await job.kill() == 2
         job.allow(4)
-        await job.until(lambda: job.group.stage is Stage.ENDED)
+        await job.until(lambda: job.group.stage is CoordinatorState.ENDED)
         assert (tmp_path / "work" / "exported").read_text() == "6.0"
         assert (job.group.result.reason, len(job.group.history.failures)) == ("Completed", 1)
 

@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 
 from keepstep.protocol.replicas import ArrayDigests, read_array_digests
 from keepstep.snapshot.formats.checkpoint_format import NodeShare
-from keepstep.snapshot.formats.slots import unpin
+from keepstep.snapshot.formats.slots import unpin_snapshots
 from workers.agent.generations import GenerationController
-from workers.agent.leader import Leader
+from workers.agent.leader import LeaderTracker
 from workers.agent.parts import open_parts
 from workers.agent.status import StatusChanges, collect_status
 from workers.agent.supervisor import AgentSupervisor
@@ -30,19 +30,19 @@ from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import NodePlace
 from workers.contract.orders import (
     AbandonShare,
-    Adopt,
+    AdoptActiveNodes,
     AgentOrder,
-    Answer,
-    Close,
-    Drill,
+    CloseAgent,
     FetchParts,
-    Keep,
+    InjectFault,
+    KeepState,
     LaunchRanks,
     OpenExec,
     OpenRendezvous,
     PrepareFiles,
     ReadArrayDigests,
     ReservePorts,
+    ResponseT,
     ShareFiles,
     ShowStacks,
     TakeProfile,
@@ -63,13 +63,13 @@ from workers.policy.model.actions import (
     StoreOutputs,
     TakeStacks,
     TerminateRanks,
-    Unstage,
+    UnstageCheckpoints,
 )
-from workers.policy.model.checkpoint_actions import RequestCheckpoint, SeparateReplicas, Unpin
-from workers.policy.model.saved_group import Found, SavedGroup, Stamp
-from workers.system.background import BackgroundTasks, in_thread
+from workers.policy.model.checkpoint_actions import RequestCheckpoint, SeparateReplicas, UnpinSnapshots
+from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
+from workers.system.background import BackgroundTasks, run_in_thread
 
-REPORTING = (StopRanks, LaunchRanks, AllowRestore, Adopt)  # short orders that change the status of all nodes at once
+REPORTING = (StopRanks, LaunchRanks, AllowRestore, AdoptActiveNodes)  # short orders that change the status of all nodes at once
 
 _Handler = TypeVar("_Handler", bound=Callable[..., Awaitable[Any]])
 _HANDLERS: dict[type[AgentOrder[Any]], str] = {}
@@ -95,7 +95,7 @@ class Agent:
         """Start the agent. It cannot wait for a call, because it must exit if none ever comes."""
         check_schema(spec)
         self.incarnation = uuid.uuid4().hex
-        self.leader = Leader(place.node_id)
+        self.leader = LeaderTracker(place.node_id)
         self._tasks = BackgroundTasks()
         self._wake_supervisor = asyncio.Event()
         self._changes = StatusChanges(self._wake_supervisor)
@@ -112,13 +112,13 @@ class Agent:
 
     # calls of the coordinator
 
-    async def follow(self, term: int) -> Found:
+    async def follow(self, term: int) -> FollowResponse:
         """Accept a new coordinator. Term 0 only asks."""
         previous_term = self.leader.term
         self.leader.accept(max(term, previous_term))
         await self._generations.survey_earlier_snapshots()
         kept = self.parts.keeper.kept
-        return Found(self.status(), previous_term, kept.state, kept.stamp)
+        return FollowResponse(self.status(), previous_term, kept.state, kept.stamp)
 
     async def poll(self, term: int, version: int, heartbeat_s: float) -> AgentStatus:
         """Return at the next change after ``version`` that no order's answer reports, or after ``heartbeat_s``."""
@@ -126,7 +126,7 @@ class Agent:
         await self._changes.wait_for_change(version, heartbeat_s)
         return self.status()
 
-    async def apply(self, term: int, order: AgentOrder[Answer], state: SavedGroup | Stamp | None = None) -> Answer:
+    async def apply(self, term: int, order: AgentOrder[ResponseT], state: SavedGroup | StateStamp | None = None) -> ResponseT:
         """Carry out an order. ``state``: the coordinator's, from which the order follows. Raises StaleLeader."""
         self.leader.accept(term)
         if state is not None:
@@ -136,13 +136,13 @@ class Agent:
         work = handler(order)
         if isinstance(order, REPORTING):
             work = self._changes.answer_instead_of_poll(work)
-        answer: Answer = await work
+        answer: ResponseT = await work
         return answer
 
     # orders
 
-    @_handles(Keep)
-    async def keep(self, order: Keep) -> None:
+    @_handles(KeepState)
+    async def keep(self, order: KeepState) -> None:
         """Do nothing: ``apply`` has kept the state."""
 
     @_handles(OpenRendezvous)
@@ -176,8 +176,8 @@ class Agent:
         await self._generations.restart_rank(order)
         return self.status()
 
-    @_handles(Adopt)
-    async def regroup(self, order: Adopt) -> AgentStatus:
+    @_handles(AdoptActiveNodes)
+    async def regroup(self, order: AdoptActiveNodes) -> AgentStatus:
         await self._generations.adopt_lineup(order)
         return self.status()
 
@@ -213,8 +213,8 @@ class Agent:
             self._changes.notify()
         return self.status()
 
-    @_handles(Unstage)
-    async def unstage(self, order: Unstage) -> AgentStatus:
+    @_handles(UnstageCheckpoints)
+    async def unstage(self, order: UnstageCheckpoints) -> AgentStatus:
         await self.snapshots.staging.clear()
         self._changes.notify()
         return self.status()
@@ -262,19 +262,19 @@ class Agent:
     @_handles(ShareFiles)
     async def share_files(self, order: ShareFiles) -> OutputsResult:
         if not self._generations.is_current(order.generation):
-            return _replaced(order.generation)
+            return _replaced_agent_result(order.generation)
         return await self.parts.files.share(order.generation)
 
     @_handles(StoreOutputs)
     async def store_outputs(self, order: StoreOutputs) -> OutputsResult:
         if not self._generations.is_current(order.generation):
-            return _replaced(order.generation)
+            return _replaced_agent_result(order.generation)
         return await self.parts.files.store(order.generation)
 
-    @_handles(Unpin)
-    async def unpin(self, order: Unpin) -> None:
+    @_handles(UnpinSnapshots)
+    async def unpin(self, order: UnpinSnapshots) -> None:
         for step in order.steps:
-            unpin(self.context.shm, self.context.training_ranks, step)
+            unpin_snapshots(self.context.shm, self.context.training_ranks, step)
         if self.ranks.living and self.ranks.all_training:
             await asyncio.to_thread(self.snapshots.drop_other_lineups)
 
@@ -294,8 +294,8 @@ class Agent:
         found = {rank: read_array_digests(self.context.shm, rank, order.step) or sampled.get((rank, order.step), {}) for rank in ranks}
         return {rank: {self.context.mask.text(path): value for path, value in arrays.items()} for rank, arrays in found.items()}
 
-    @_handles(Drill)
-    async def drill(self, order: Drill) -> tuple[str, AgentStatus]:
+    @_handles(InjectFault)
+    async def drill(self, order: InjectFault) -> tuple[str, AgentStatus]:
         if order.fault == "agent":
             self.ranks.mark_agent_drill(order.fault)
             asyncio.get_running_loop().call_later(0.05, os.kill, os.getpid(), signal.SIGKILL)
@@ -309,7 +309,7 @@ class Agent:
 
     @_handles(ShowStacks)
     async def show_stacks(self, order: ShowStacks) -> dict[int, str]:
-        found = await in_thread(describe_ranks, self.ranks.pids())
+        found = await run_in_thread(describe_ranks, self.ranks.pids())
         return {rank: self.context.mask.text(text) for rank, text in found.items()}
 
     @_handles(OpenExec)
@@ -334,8 +334,8 @@ class Agent:
 
     # shutdown
 
-    @_handles(Close)
-    async def close(self, order: Close) -> list[int]:
+    @_handles(CloseAgent)
+    async def close(self, order: CloseAgent) -> list[int]:
         return await self.parts.close(order.keep_snapshots)
 
     async def leave(self) -> None:
@@ -343,5 +343,5 @@ class Agent:
         os._exit(0)
 
 
-def _replaced(generation: int) -> OutputsResult:
+def _replaced_agent_result(generation: int) -> OutputsResult:
     return OutputsResult(generation, "an agent was replaced")

@@ -15,7 +15,7 @@ class NodeGone(Exception):
     """Ray reports that the node is not alive."""
 
 
-class _Listing:
+class _AddressCache:
     """The addresses of the living nodes, and when we asked for them."""
 
     def __init__(self) -> None:
@@ -29,10 +29,10 @@ class _Listing:
             return self.newest[1]
 
 
-_listing = _Listing()
+_listing = _AddressCache()
 
 
-def address_of(node_id: str, age_s: float = 0.0) -> str:
+def find_node_address(node_id: str, age_s: float = 0.0) -> str:
     """Return the IP address of a node that was alive at most ``age_s`` seconds ago. Raises NodeGone."""
     now = time.monotonic()
     address = _listing.since(now - age_s).get(node_id) or _listing.since(now).get(node_id)

@@ -12,20 +12,20 @@ from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
-from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.node_files import NodeFiles, write_atomically
 from workers.contract.messages import NodePlace
-from workers.policy.model.saved_group import SavedGroup, Stamp
+from workers.policy.model.saved_group import SavedGroup, StateStamp
 
 
 @dataclass(frozen=True)
-class Kept:
+class CoordinatorBackup:
     """``stamp``: of the newest state that this node has heard of; ``nodes``: the lineup that its agent has adopted."""
 
     state: SavedGroup | None = None
-    stamp: Stamp = (0, 0)
+    stamp: StateStamp = (0, 0)
     nodes: tuple[NodePlace, ...] = ()
 
-    def after(self, state: SavedGroup | Stamp) -> Kept:
+    def after(self, state: SavedGroup | StateStamp) -> CoordinatorBackup:
         """Return what is kept once ``state`` has arrived: this object, if nothing changes."""
         if not isinstance(state, SavedGroup):
             return replace(self, stamp=state) if state > self.stamp else self
@@ -33,7 +33,7 @@ class Kept:
         return replace(self, state=state, stamp=max(state.stamp, self.stamp)) if newer else self
 
 
-_KEPT = TypeAdapter(Kept)
+_KEPT = TypeAdapter(CoordinatorBackup)
 
 
 class StateKeeper:
@@ -42,7 +42,7 @@ class StateKeeper:
         self._file = NodeFiles(shm).coordinator_state()
         self.kept = self._written = self._read()
 
-    def update(self, state: SavedGroup | Stamp) -> None:
+    def update(self, state: SavedGroup | StateStamp) -> None:
         self.kept = self.kept.after(state)
 
     def adopt(self, nodes: tuple[NodePlace, ...]) -> None:
@@ -50,7 +50,7 @@ class StateKeeper:
 
     def forget_file(self) -> None:
         """Count the file as ``behind``, because it may have been removed."""
-        self._written = Kept()
+        self._written = CoordinatorBackup()
 
     @property
     def behind(self) -> bool:
@@ -60,14 +60,18 @@ class StateKeeper:
     def write(self) -> None:
         """Write the newest state to the file. Raises OSError, and does not try again with the same state."""
         kept = self._written = self.kept
-        write_whole(self._file, self._signature(data := _KEPT.dump_json(kept)) + data)
+        write_atomically(self._file, self._signature(data := _KEPT.dump_json(kept)) + data)
 
-    def _read(self) -> Kept:
+    def _read(self) -> CoordinatorBackup:
         try:
             signed, size = self._file.read_bytes(), len(self._signature(b""))
-            return _KEPT.validate_json(signed[size:]) if hmac.compare_digest(signed[:size], self._signature(signed[size:])) else Kept()
+            return (
+                _KEPT.validate_json(signed[size:])
+                if hmac.compare_digest(signed[:size], self._signature(signed[size:]))
+                else CoordinatorBackup()
+            )
         except (OSError, ValidationError):
-            return Kept()
+            return CoordinatorBackup()
 
     def _signature(self, data: bytes) -> bytes:
         return hmac.digest(self._key, data, "sha256") if self._key else b""

@@ -1,6 +1,6 @@
 """The copy holder: an agent without ranks, launcher or secrets. It keeps the newest snapshots of a job that trains on one other node.
 
-It takes new steps until it gets ``Adopt``. From then on, it is a leaving node that can also write the final checkpoint.
+It takes new steps until it gets ``AdoptActiveNodes``. From then on, it is a leaving node that can also write the final checkpoint.
 It keeps the out-of-memory score of Ray's workers, so the kernel kills it before any rank.
 """
 
@@ -21,30 +21,30 @@ from keepstep.snapshot.formats.slots import copy_path, slot_path
 from keepstep.snapshot.writing.memory_reclaim import REQUEST, WAIT_S, listen_for_jobs
 from keepstep.system.free_memory import free_bytes, fullest_percent
 from workers.agent.coordinator_state import StateKeeper
-from workers.agent.isolation import isolate
-from workers.agent.leader import Leader
+from workers.agent.isolation import isolate_process
+from workers.agent.leader import LeaderTracker
 from workers.agent.state.share_writer import ShareWriter
 from workers.agent.state.snapshot_survey import SnapshotSurvey
 from workers.contract.agent_messages import AgentStatus, CopyStatus
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import NodePlace
-from workers.contract.orders import AbandonShare, Adopt, AgentOrder, Close, WriteShare
-from workers.policy.model.saved_group import Found, SavedGroup, Stamp
+from workers.contract.orders import AbandonShare, AdoptActiveNodes, AgentOrder, CloseAgent, WriteShare
+from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
 from workers.replication.copy_store import CopyStore
-from workers.replication.inbox import Inbox
+from workers.replication.inbox import SnapshotInbox
 from workers.replication.lifeline import LifelineWatch
-from workers.replication.peer_server import Port
+from workers.replication.peer_server import PeerServer
 from workers.replication.sketches import serve_sketches
-from workers.replication.sources import MemorySource, serve
+from workers.replication.sources import MemorySource, serve_snapshots
 from workers.storage.owner import require_mounted
 from workers.system.private_files import is_own_folder
 from workers.system.processes import SHM, make_folders, node_mark, remove_folders
-from workers.system.unix_users import own
+from workers.system.unix_users import user_folder
 
 FULL_PERCENT = 92.0  # Ray's memory monitor kills processes from 95 on
 MEMORY_FACTOR = 2.5  # times the job's memory, as the limit with a Unix user: two steps, and a margin
 MEMORY_POLL_S = 1.0
-UNSORTED = 0  # in place of a lineup's hash, so that the coordinator sends ``Adopt`` before it counts on the copies
+UNSORTED = 0  # in place of a lineup's hash, so that the coordinator sends ``AdoptActiveNodes`` before it counts on the copies
 
 
 class CopyHolder:
@@ -54,37 +54,37 @@ class CopyHolder:
         check_schema(spec)
         self.spec, self.index = spec, place.index
         self.incarnation, self.version = uuid.uuid4().hex, 1
-        self.leader = Leader(place.node_id)
+        self.leader = LeaderTracker(place.node_id)
         self._mark = node_mark(spec.key, place.index, owner)
         resources = replace(spec.resources, memory_gb=MEMORY_FACTOR * spec.resources.memory_gb)
-        isolation = isolate(replace(spec, resources=resources), self._mark)
+        isolation = isolate_process(replace(spec, resources=resources), self._mark)
         self._count_room = partial(free_bytes, skip_own_cgroup=bool(isolation.cgroups))
         self._problem = isolation.problem
-        self.shm = own(SHM) / self._mark
+        self.shm = user_folder(SHM) / self._mark
         self.keeper = StateKeeper(self.shm, isolation.key)
         self._change, self._order = asyncio.Event(), asyncio.Lock()
-        self._adoption: Adopt | None = None
+        self._adoption: AdoptActiveNodes | None = None
         self._survey = SnapshotSurvey(self.shm, (), spec.world_size, -1)
         self._shares = self._make_share_writer()
         changed = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
         self.store = CopyStore(self.shm, functools.partial(make_folders, self._mark), changed, spec.resources.memory_gb * 2**30)
-        self.port = Port(address, Inbox().receive)
+        self.port = PeerServer(address, SnapshotInbox().receive)
         self._lifeline = LifelineWatch(self.port, changed)
         if self._problem is None:
             self.store.serve(self.port)
-            serve(self.port, MemorySource(self.shm))
+            serve_snapshots(self.port, MemorySource(self.shm))
             serve_sketches(self.port, self.shm)
         self._closed = asyncio.Event()
         works = (self.port.serve(), self._watch_memory(), self._serve_jobs(), self._exit_without_leader())
         self._tasks = [asyncio.create_task(work) for work in works]
 
-    async def follow(self, term: int) -> Found:
+    async def follow(self, term: int) -> FollowResponse:
         previous_term = self.leader.term
         self.leader.accept(max(term, previous_term))
         if (state := self.keeper.kept.state) and state.group.roster.needs_copy:  # another node may be fetching from our predecessor
             async with self._order:
                 await self._seal()
-        return Found(self.status(), previous_term, self.keeper.kept.state, self.keeper.kept.stamp)
+        return FollowResponse(self.status(), previous_term, self.keeper.kept.state, self.keeper.kept.stamp)
 
     async def poll(self, term: int, version: int, heartbeat_s: float) -> AgentStatus:
         self.leader.accept(term)
@@ -94,20 +94,20 @@ class CopyHolder:
                 await asyncio.wait_for(self._change.wait(), heartbeat_s)
         return self.status()
 
-    async def apply(self, term: int, order: AgentOrder[Any], state: SavedGroup | Stamp | None = None) -> Any:
+    async def apply(self, term: int, order: AgentOrder[Any], state: SavedGroup | StateStamp | None = None) -> Any:
         self.leader.accept(term)
         if state is not None:
             self.keeper.update(state)
             with contextlib.suppress(OSError):
                 self.keeper.write()
         match order:
-            case Adopt():
+            case AdoptActiveNodes():
                 return await self._adopt(order)
             case WriteShare():
                 return await self._write_share(order)
             case AbandonShare(step):
                 self._shares.abandon(step)
-            case Close():
+            case CloseAgent():
                 await self._close()
         return None
 
@@ -148,7 +148,7 @@ class CopyHolder:
             await asyncio.to_thread(self.store.seal)
             await self._survey.take(-1, None, ())
 
-    async def _adopt(self, order: Adopt) -> AgentStatus:
+    async def _adopt(self, order: AdoptActiveNodes) -> AgentStatus:
         async with self._order:
             await self._seal()
             self._adoption = max(self._adoption or order, order, key=lambda one: one.stamp)

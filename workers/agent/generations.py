@@ -17,12 +17,12 @@ from keepstep.protocol.report import Source
 from workers.agent.parts import AgentParts
 from workers.agent.ranks.gpu_memory import GpuOccupied
 from workers.checkpoint.catalog import staged_name
-from workers.contract.agent_messages import LaunchOrder, Link
-from workers.contract.orders import Adopt, FetchParts, LaunchRanks, OpenRendezvous, PrepareFiles
-from workers.logs.retention import RetentionSchedule, remove_old
+from workers.contract.agent_messages import BrokenLink, LaunchOrder
+from workers.contract.orders import AdoptActiveNodes, FetchParts, LaunchRanks, OpenRendezvous, PrepareFiles
+from workers.logs.retention import RetentionSchedule, remove_old_logs
 from workers.policy.model.actions import DropSnapshots, RestartRank
-from workers.preparation.working_dir import missing
-from workers.system.background import BackgroundTasks, in_thread
+from workers.preparation.working_dir import find_missing_files
+from workers.system.background import BackgroundTasks, run_in_thread
 
 LAUNCH_WAIT_S = 20.0  # for the job's files, and again for its GPUs; then the coordinator repeats it
 NEXT_STORE_DELAY_S = 0.2  # from a launch until we open the next generation's store
@@ -42,11 +42,11 @@ class GenerationController:
         self._serves_store = FRAMEWORKS[parts.context.spec.framework].rendezvous_store
         self._log_retention = RetentionSchedule()
         self._hosts: tuple[str, ...] = ()  # of the newest launch
-        self._adoption = Adopt((0, 0), (), ())  # the newest such order
+        self._adoption = AdoptActiveNodes((0, 0), (), ())  # the newest such order
         # The newest generation with a stop order. It must never start again.
         self.fenced = parts.context.spec.first_generation - 1
         self.stuck_pids: list[int] = []  # that the last stop could not end
-        self.severed_link: Link | None = None  # for which we ended this generation
+        self.severed_link: BrokenLink | None = None  # for which we ended this generation
         self.missing_files: tuple[str, ...] | None = None  # of ``success.files``, once checked
 
     @property
@@ -93,7 +93,7 @@ class GenerationController:
             await self._snapshots.take_survey(self._ranks.generation)
         self._context.notify_change()
 
-    def stop_for_broken_link(self, link: Link) -> None:
+    def stop_for_broken_link(self, link: BrokenLink) -> None:
         """Begin a stop without waiting for it, because the probes of links must go on."""
         if self._ranks.living and self.severed_link is None:
             self.severed_link = link
@@ -107,7 +107,7 @@ class GenerationController:
             if not self._is_surveyed and not self._ranks.reports():
                 await self._snapshots.take_survey(self._ranks.generation)
 
-    async def adopt_lineup(self, order: Adopt) -> None:
+    async def adopt_lineup(self, order: AdoptActiveNodes) -> None:
         """Take this node's place in the newest lineup that any order has named."""
         context = self._context
         if order.stamp > self._adoption.stamp:
@@ -228,7 +228,7 @@ class GenerationController:
     def _remove_old_logs(self, generation: int) -> None:
         ranks = self._context.all_ranks
         if self._log_retention.take_turn(ranks, self._ranks.printed_bytes):
-            self._tasks.start_quietly(in_thread(remove_old, self._context.home, ranks, generation))
+            self._tasks.start_quietly(run_in_thread(remove_old_logs, self._context.home, ranks, generation))
 
     def _open_next_store(self, generation: int) -> None:
         """Open a generation's store in advance, so that a recovery need not wait for it."""
@@ -274,7 +274,7 @@ class GenerationController:
         if not self._ranks.all_succeeded or setup.working_dir is None:
             return
         generation = self._ranks.generation
-        missing_files = await asyncio.to_thread(missing, setup.working_dir, required)
+        missing_files = await asyncio.to_thread(find_missing_files, setup.working_dir, required)
         if missing_files and not await setup.reaches_working_dir():
             return  # an outage may hide them
         if self._ranks.generation == generation:

@@ -25,15 +25,15 @@ from workers.system.unix_users import (
     MOVE_CODE,
     MOVE_STORAGE,
     TURN_ON_TLS,
-    CannotSwitch,
+    UserSwitchError,
     check_ray,
     device_groups,
     find_user,
-    hand_over,
+    folder_of_user,
+    hand_over_folder,
     make_account,
     make_nobody,
-    of_user,
-    switch_to,
+    switch_user,
 )
 
 STORAGE_PAUSES_S = (1.0, 4.0)  # between tries; as patient as an agent without a Unix user
@@ -41,7 +41,7 @@ REFUSALS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)  # the last on
 
 
 @dataclass(frozen=True)
-class Isolation:
+class IsolationResult:
     """``problem``: why the job must not run here. ``warning``: what is not enforced. ``key``: signs files that the job must not forge.
 
     ``is_transient``: the problem may be an outage or a fault of this node, so the job deserves another attempt."""
@@ -53,7 +53,7 @@ class Isolation:
     is_transient: bool = False
 
 
-def isolate(spec: GroupSpec, mark: str | None = None) -> Isolation:
+def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult:
     """Become the job's Unix user, if it has one. ``mark``: of the agent's node; None for a coordinator."""
     user = spec.unix_user
     if user is None or (user.optional and os.geteuid() != 0):
@@ -61,7 +61,7 @@ def isolate(spec: GroupSpec, mark: str | None = None) -> Isolation:
     is_transient = False
     try:
         return _become_user(user, spec, mark)
-    except CannotSwitch as error:
+    except UserSwitchError as error:
         problem = f"the job's project runs as a Unix user, but {error}"
     except OSError as error:
         problem = f"cannot run as the Unix user {user.name}: {error}"
@@ -70,30 +70,30 @@ def isolate(spec: GroupSpec, mark: str | None = None) -> Isolation:
         if os.geteuid() == 0:
             problem += ". Root must be able to write in the storage. In a container, project_uids must be among its ids"
     if os.geteuid() == 0:
-        with contextlib.suppress(OSError, CannotSwitch):
-            switch_to(make_nobody())  # even a refused job has paths that this process would open
-    return Isolation(problem, key=os.urandom(32), is_transient=is_transient)
+        with contextlib.suppress(OSError, UserSwitchError):
+            switch_user(make_nobody())  # even a refused job has paths that this process would open
+    return IsolationResult(problem, key=os.urandom(32), is_transient=is_transient)
 
 
-def _keep_user(mark: str | None) -> Isolation:
+def _keep_user(mark: str | None) -> IsolationResult:
     """Make the node's folders before the agent reads a state there. Another user could have planted one."""
     try:
         if mark:
             make_folders(mark)
     except OSError:  # the agent tries again, and reports it
-        return Isolation(key=os.urandom(32))
-    return Isolation()
+        return IsolationResult(key=os.urandom(32))
+    return IsolationResult()
 
 
-def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation:
+def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> IsolationResult:
     """Raises CannotSwitch, OSError."""
     has_tls = _switch_to_client_certificate()  # first, because a refused process gives up root too
     if user.refusal is not None:
-        raise CannotSwitch(user.refusal)
+        raise UserSwitchError(user.refusal)
     check_ray(user.name)
     if not has_tls:
-        raise CannotSwitch(f"{user.name} could intercept Ray's token, and so run programs as root; ask an admin to {TURN_ON_TLS}")
-    roots_cache = cache.chosen_root()
+        raise UserSwitchError(f"{user.name} could intercept Ray's token, and so run programs as root; ask an admin to {TURN_ON_TLS}")
+    roots_cache = cache.cache_root()
     with contextlib.suppress(OSError):  # most jobs need no cache
         roots_cache.parent.mkdir(parents=True, exist_ok=True)  # or a job could come first, and own the folder above all caches
     home = None
@@ -114,13 +114,13 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
         except OSError as error:
             warning = f"resources.memory_gb is not enforced on a node: {error}. Ask an operator to let its Ray create cgroups"
 
-    switch_to(account, device_groups() if home else ())
+    switch_user(account, device_groups() if home else ())
     if mark:
         make_folders(mark)
     _check_rights(roots_cache, Path(spec.storage_url) if user.gets_folder else None)
     if mark and home:
         make_private(home)
-    return Isolation(None, warning, key, cgroups)
+    return IsolationResult(None, warning, key, cgroups)
 
 
 def _switch_to_client_certificate() -> bool:
@@ -154,10 +154,10 @@ def _hand_over_with_retries(user: UnixUser, spec: GroupSpec, account: pwd.struct
 
 def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_passwd) -> None:
     if user.gets_folder:
-        hand_over(Path(spec.storage_url), account)
+        hand_over_folder(Path(spec.storage_url), account)
     for folder in map(Path, user.earlier_folders):
         if folder.exists():
-            hand_over(folder, account)
+            hand_over_folder(folder, account)
 
 
 def _check_rights(roots_cache: Path, job_folder: Path | None) -> None:
@@ -165,7 +165,7 @@ def _check_rights(roots_cache: Path, job_folder: Path | None) -> None:
     for folder in CODE_FOLDERS:
         _require_access(folder, MOVE_CODE)
         if os.access(folder, os.W_OK):  # even with the sticky bit
-            raise CannotSwitch(f"that user could add code to {folder}; ask an admin to let only root write to Python and its packages")
+            raise UserSwitchError(f"that user could add code to {folder}; ask an admin to let only root write to Python and its packages")
         _forbid_replacing_in(folder)
     for folder in (roots_cache, SHM, TMP, LINKS):
         _forbid_replacing_in(folder.parent)
@@ -180,7 +180,7 @@ def _forbid_replacing_in(folder: Path) -> None:
         info = place.stat()
         if info.st_uid == os.getuid() or (os.access(place, os.W_OK) and not info.st_mode & stat.S_ISVTX):
             remedy = "ask an admin to make root its owner, and to run `chmod go-w` on it. For a shared folder, `chmod +t` is enough"
-            raise CannotSwitch(f"that user could replace the code of others in {place}; {remedy}")
+            raise UserSwitchError(f"that user could replace the code of others in {place}; {remedy}")
 
 
 def _list_folders_on_path(folder: Path) -> list[Path]:
@@ -194,14 +194,14 @@ def _require_access(folder: Path, remedy: str) -> None:
     try:
         os.close(os.open(f"{folder}/.", os.O_RDONLY))
     except PermissionError:
-        raise CannotSwitch(f"that user cannot read {folder}; ask an admin to {remedy}") from None
+        raise UserSwitchError(f"that user cannot read {folder}; ask an admin to {remedy}") from None
 
 
 def _beside_cache(suffix: str) -> Path:
     """Return a place beside root's cache, or beside its default if other users cannot get there."""
-    root = cache.chosen_root()
+    root = cache.cache_root()
     if not all(above.is_dir() and above.stat().st_mode & 0o001 for above in root.parents):
-        root = cache.default_root()
+        root = cache.default_cache_root()
     return Path(f"{root}{suffix}")
 
 
@@ -211,13 +211,13 @@ def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None, spec: 
     os.environ[cache.ROOT] = str(own_cache)
     for folder in filter(None, (own_cache, home)):
         if not folder.parent.stat().st_mode & 0o002:
-            hand_over(folder, account)
+            hand_over_folder(folder, account)
     roots = [SHM, TMP]
     if local_path(spec.storage_url) is None:
         roots.append(USERS_TMP)
     if spec.inputs:
         roots.append(LINKS)
     for root in roots:
-        _hold_folder(of_user(root, account.pw_uid), account)
+        _hold_folder(folder_of_user(root, account.pw_uid), account)
     with contextlib.suppress(OSError):  # most jobs can do without, and the others report it
         claim_folder(own_cache, account.pw_uid, account.pw_gid)

@@ -10,9 +10,9 @@ import logging
 import os
 import time
 
-from keepstep.system.process_tree import os_state
+from keepstep.system.process_tree import read_process_state
 from workers.network.link_probes import silence_limit
-from workers.system.background import in_thread
+from workers.system.background import run_in_thread
 from workers.system.clock import seconds_since_boot
 from workers.system.ray_settings import find_raylet
 
@@ -28,7 +28,7 @@ class StaleLeader(Exception):
     """The order came from a coordinator that has been replaced."""
 
 
-class Leader:
+class LeaderTracker:
     """The coordinator that the agent on the node ``node_id`` follows. ``term``: the highest term that has given orders."""
 
     def __init__(self, node_id: str) -> None:
@@ -59,14 +59,14 @@ class Leader:
 
     async def _is_cut_off(self) -> bool:
         """Return whether the leader is silent and Ray reports this node as gone, or does not answer."""
-        from workers.agent.address import NodeGone, address_of  # imported late, because it imports Ray
+        from workers.agent.address import NodeGone, find_node_address  # imported late, because it imports Ray
 
         for _ in range(RAY_TRIES):
             if self._silent_s <= self._cut_off_s:
                 return False
             confirmed = False
             try:
-                await in_thread(address_of, self._node_id, limit_s=RAY_TIMEOUT_S)
+                await run_in_thread(find_node_address, self._node_id, limit_s=RAY_TIMEOUT_S)
                 confirmed = True
             except NodeGone:
                 break
@@ -79,7 +79,7 @@ class Leader:
 
 
 def _has_ended(pid: int) -> bool:
-    if state := os_state(pid):
+    if state := read_process_state(pid):
         return state == "Z"
     try:
         os.getpgid(pid)  # /proc may hide the processes of other users

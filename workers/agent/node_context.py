@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.common.validation.secret_masking import Mask
+from keepstep.common.validation.secret_masking import SecretMask
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.reasons import EventReason
-from workers.agent.storage_probe import StorageProbes
+from workers.agent.storage_probe import StorageMonitor
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 
@@ -31,8 +31,8 @@ class NodeContext:
         self.tmp = tmp
         self.home = home  # the job's own folder, as this node sees it
         self.notify_change = notify_change  # for all that the coordinator must learn at once
-        self.storage = StorageProbes(spec, index, notify_change)
-        self.mask = Mask(())
+        self.storage = StorageMonitor(spec, index, notify_change)
+        self.mask = SecretMask(())
         self.notes = NodeNotes()
         self.is_closed = False
 

@@ -7,16 +7,16 @@ from pathlib import Path
 
 from keepstep.reasons import EventReason
 from workers.agent.files.folder_watch import FolderWatch
-from workers.agent.isolation import Isolation
+from workers.agent.isolation import IsolationResult
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.launcher_client import LauncherClient
 from workers.contract.messages import FailureClass
 from workers.launchers.warm_launchers import warm_launcher_for
-from workers.preparation.context import CannotPrepare, ChangedInput, Preparation, UnusableJob
+from workers.preparation.context import CannotPrepare, ChangedInput, PreparationContext, UnusableJob
 from workers.preparation.node import prepare_node
-from workers.preparation.runtime import NODE_RUNTIME, Runtime
-from workers.preparation.working_dir import StorageRefused, prepare
-from workers.system.background import in_thread
+from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
+from workers.preparation.working_dir import StorageRefused, prepare_working_dir
+from workers.system.background import run_in_thread
 
 PREPARE_PAUSES_S = (1.0, 4.0)  # between attempts to create the working directory
 
@@ -25,7 +25,12 @@ class NodeSetup:
     """Prepares the node, keeps a launcher running, and knows who is to blame if that fails."""
 
     def __init__(
-        self, context: NodeContext, isolation: Isolation, preparation: Preparation, folders: FolderWatch, launcher: LauncherClient
+        self,
+        context: NodeContext,
+        isolation: IsolationResult,
+        preparation: PreparationContext,
+        folders: FolderWatch,
+        launcher: LauncherClient,
     ) -> None:
         self._context = context
         self._cgroups = isolation.cgroups
@@ -69,7 +74,7 @@ class NodeSetup:
     async def _prepare_once(self) -> None:
         spec = self._context.spec
         self._folders.create()
-        working_dir = await in_thread(prepare, spec.storage_url, spec.job_id, spec.bundle_url, spec.outputs.values())
+        working_dir = await run_in_thread(prepare_working_dir, spec.storage_url, spec.job_id, spec.bundle_url, spec.outputs.values())
         runtime = await self._build_runtime(working_dir) if spec.prepares else NODE_RUNTIME
         warm = warm_launcher_for(self._context.spec, runtime, self._cgroups)
         self._launcher.use_runtime(runtime, warm)
@@ -78,13 +83,13 @@ class NodeSetup:
         self._launcher.start(working_dir)
         self.working_dir = working_dir
 
-    async def _build_runtime(self, working_dir: Path) -> Runtime:
+    async def _build_runtime(self, working_dir: Path) -> PreparedRuntime:
         """Build the job's runtime, and get its inputs."""
         context = self._context
         preparation = self._preparation
         preparation.use_working_dir(working_dir)
         is_first = context.index == context.spec.lineup[0]
-        runtime = await in_thread(prepare_node, preparation, is_first)
+        runtime = await run_in_thread(prepare_node, preparation, is_first)
         for text in preparation.changed_inputs.values():
             context.notes.add(0, EventReason.SETTINGS_CHANGED, text)
         if preparation.package_conflicts:
@@ -123,7 +128,7 @@ class NodeSetup:
         return not storage.is_local or await storage.reading.passes()
 
 
-def _classify_problem(isolation: Isolation) -> FailureClass:
+def _classify_problem(isolation: IsolationResult) -> FailureClass:
     if isolation.is_transient:
         return FailureClass.INFRASTRUCTURE
     if isolation.problem:

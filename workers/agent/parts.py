@@ -12,36 +12,36 @@ from keepstep.reasons import EventReason
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.files.compiled_kernels import CompiledKernels
 from workers.agent.files.folder_watch import FolderWatch
-from workers.agent.files.job_files import JobFiles
-from workers.agent.isolation import isolate
+from workers.agent.files.job_files import JobFileManager
+from workers.agent.isolation import isolate_process
 from workers.agent.node_context import NodeContext
 from workers.agent.node_setup import NodeSetup
 from workers.agent.peer_network import PeerNetwork
-from workers.agent.ranks.execs import Execs
-from workers.agent.ranks.gpu_memory import GpuMemory
+from workers.agent.ranks.execs import ExecManager
+from workers.agent.ranks.gpu_memory import GpuMemoryGate
 from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.launcher_client import LauncherClient
 from workers.agent.ranks.processes import LOG_FLUSH_S, RankProcesses, open_ranks
-from workers.agent.ranks.profiling import Profiling
-from workers.agent.state.inheritance import Inheritance
+from workers.agent.ranks.profiling import ProfileCollector
+from workers.agent.state.inheritance import SnapshotInheritance
 from workers.agent.state.node_snapshots import NodeSnapshots
-from workers.agent.state.redundancy import Redundancy
+from workers.agent.state.redundancy import RedundancyManager
 from workers.agent.state.restore_tester import RestoreTester
 from workers.checkpoint.catalog import clear_staged
-from workers.contract.agent_messages import Lineage
+from workers.contract.agent_messages import SnapshotLineage
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
 from workers.launchers.rank_environment import node_environment
 from workers.metrics.recorder import MetricRecorder
-from workers.network.interfaces import addresses_of, interface_of
-from workers.preparation.context import Preparation
-from workers.preparation.working_dir import home_of
-from workers.replication.inbox import Inbox
-from workers.replication.peer_server import Port
+from workers.network.interfaces import find_interface, list_source_addresses
+from workers.preparation.context import PreparationContext
+from workers.preparation.working_dir import job_home
+from workers.replication.inbox import SnapshotInbox
+from workers.replication.peer_server import PeerServer
 from workers.system.processes import MARK, SHM, container_temporary_folder, end_group, node_mark, remove_folders, temporary_folder
 from workers.system.ray_settings import copy_parent_settings
-from workers.system.unix_users import own
+from workers.system.unix_users import user_folder
 
 
 @dataclass(frozen=True)
@@ -51,25 +51,25 @@ class AgentParts:
     context: NodeContext
     keeper: StateKeeper
     # Processes
-    preparation: Preparation
+    preparation: PreparationContext
     setup: NodeSetup
     environment: JobEnvironment
     launcher: LauncherClient
     ranks: RankProcesses
-    gpu_memory: GpuMemory
-    execs: Execs
-    profiling: Profiling
+    gpu_memory: GpuMemoryGate
+    execs: ExecManager
+    profiling: ProfileCollector
     # Training state
     snapshots: NodeSnapshots
     restore_tester: RestoreTester
     # Files
     folders: FolderWatch
-    files: JobFiles
+    files: JobFileManager
     kernels: CompiledKernels
     recorder: MetricRecorder
     # Other nodes
     network: PeerNetwork
-    port: Port
+    port: PeerServer
 
     async def close(self, keep_snapshots: bool) -> list[int]:
         """Close all parts, and return the pids that did not end. It is safe to repeat."""
@@ -106,20 +106,20 @@ def open_parts(
     """Take over this node for a job. ``Agent`` explains the arguments."""
     loop = asyncio.get_running_loop()
     notify_from_thread = functools.partial(loop.call_soon_threadsafe, notify_change)
-    addresses = addresses_of(address)
+    addresses = list_source_addresses(address)
     mark = node_mark(spec.key, place.index, owner)
 
     # Become the job's Unix user. The node's folders depend on it.
     if adopts:
         copy_parent_settings()
-    isolation = isolate(spec, mark)
+    isolation = isolate_process(spec, mark)
     context = _make_context(spec, place.index, mark, notify_change)
     if isolation.warning:
         context.notes.add(0, EventReason.MEMORY_NOT_LIMITED, isolation.warning)
 
     # End the processes of an earlier agent, and take over its state.
     end_group(f"{spec.key}.{place.index}")
-    inheritance = Inheritance(context.shm, place.name)
+    inheritance = SnapshotInheritance(context.shm, place.name)
     may_inherit = place.index in spec.positions and not isolation.problem
     inherited = inheritance.take_over(spec) if may_inherit else None
     clear_staged(context.shm)
@@ -128,7 +128,7 @@ def open_parts(
     keeper.adopt(context.spec.nodes)
 
     # Get ready to run processes.
-    environment = JobEnvironment(context, interface_of(address))
+    environment = JobEnvironment(context, find_interface(address))
     environment.use_secrets(secrets)
     launcher = LauncherClient(context, environment)
     ranks = open_ranks(context, environment, launcher)
@@ -136,18 +136,18 @@ def open_parts(
     if adopts and not spec.in_container:
         launcher.adopt_orphans()
     variables = node_environment(os.environ) | {MARK: mark, "TMPDIR": str(context.tmp)}
-    preparation = Preparation(spec, place.label, context.tmp, variables, environment.secrets.values, notify_from_thread)
+    preparation = PreparationContext(spec, place.label, context.tmp, variables, environment.secrets.values, notify_from_thread)
 
     # Copy metrics, logs and files to storage.
     recorder = _start_recorder(context, inherited)
-    files = JobFiles(context, environment, ranks, preparation.find_parent_url)
+    files = JobFileManager(context, environment, ranks, preparation.find_parent_url)
     files.start()
     folders = FolderWatch(context, launcher, ranks, place.label)
 
     # Listen for the other nodes.
-    inbox = Inbox(context.shm)
-    port = Port(address, inbox.receive)
-    redundancy = Redundancy(context, ranks, inbox, notify_from_thread)
+    inbox = SnapshotInbox(context.shm)
+    port = PeerServer(address, inbox.receive)
+    redundancy = RedundancyManager(context, ranks, inbox, notify_from_thread)
     snapshots = NodeSnapshots(context, inheritance, inbox, redundancy)
     snapshots.serve_peers(port)
 
@@ -159,9 +159,9 @@ def open_parts(
         environment=environment,
         launcher=launcher,
         ranks=ranks,
-        gpu_memory=GpuMemory(context, launcher, ranks),
-        execs=Execs(context.mask, environment, launcher),
-        profiling=Profiling(context, ranks),
+        gpu_memory=GpuMemoryGate(context, launcher, ranks),
+        execs=ExecManager(context.mask, environment, launcher),
+        profiling=ProfileCollector(context, ranks),
         snapshots=snapshots,
         restore_tester=RestoreTester(context.shm),
         folders=folders,
@@ -176,13 +176,13 @@ def open_parts(
 def _make_context(spec: GroupSpec, index: int, mark: str, notify_change: Callable[[], None]) -> NodeContext:
     tmp = temporary_folder(mark)
     # With a Unix user, the engine of a warm container would die with the attempt's cgroup.
-    if spec.warm and spec.in_container and own(SHM) == SHM:
+    if spec.warm and spec.in_container and user_folder(SHM) == SHM:
         tmp = container_temporary_folder(mark)
-    home = home_of(spec.storage_url, spec.job_id)
-    return NodeContext(spec, index, mark, own(SHM) / mark, tmp, home, notify_change)
+    home = job_home(spec.storage_url, spec.job_id)
+    return NodeContext(spec, index, mark, user_folder(SHM) / mark, tmp, home, notify_change)
 
 
-def _start_recorder(context: NodeContext, inherited: Lineage | None) -> MetricRecorder:
+def _start_recorder(context: NodeContext, inherited: SnapshotLineage | None) -> MetricRecorder:
     """Store the metrics that a lost attempt has left here, then record those of this attempt."""
 
     def make_recorder(attempt: int) -> MetricRecorder:

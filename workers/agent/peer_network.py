@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 
-from keepstep.common.network.untrusted_peers import TRUSTED_NETWORKS, trust
+from keepstep.common.network.untrusted_peers import TRUSTED_NETWORKS, set_trusted_peers
 from workers.agent.node_context import NodeContext
-from workers.network.link_probes import Links
+from workers.network.link_probes import LinkMonitor
 
 
 class PeerNetwork:
@@ -19,13 +19,13 @@ class PeerNetwork:
         self._trusted_hosts: Sequence[str] = ()
         self.address = address  # the one that Ray knows
         self.addresses = addresses  # from which this machine may connect to others
-        self.links = Links(context.spec.timeouts.network_s)
+        self.links = LinkMonitor(context.spec.timeouts.network_s)
 
     def trust_hosts(self, hosts: Sequence[str]) -> None:
         """Let the job's other machines connect. Listing this one would admit all its users."""
         self._create_folders()
         others = (host for host in hosts if host not in self.addresses)
-        trust(self._shm, others, os.environ.get(TRUSTED_NETWORKS, ""))
+        set_trusted_peers(self._shm, others, os.environ.get(TRUSTED_NETWORKS, ""))
         self._trusted_hosts = hosts
 
     def recreate_files(self) -> None:

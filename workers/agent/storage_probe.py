@@ -12,10 +12,10 @@ from collections.abc import Callable
 
 from workers.contract.agent_messages import StorageStatus
 from workers.contract.group_spec import GroupSpec
-from workers.policy.checkpoints.schedule import storage_pause
+from workers.policy.checkpoints.schedule import storage_backoff_s
 from workers.storage.folders import StorageFull, Untrusted, local_path, open_folder
 from workers.storage.owner import NotMounted, has_owner
-from workers.system.background import Calls
+from workers.system.background import BoundedExecutor
 from workers.system.disks import describe_full_disks
 
 ANSWER_S = 20.0
@@ -23,12 +23,12 @@ MAX_HANGING = 8  # tries of one probe that still wait for storage
 PROBE_BYTES = 8192  # too many for an inode to hold
 
 
-class Probe:
+class StorageProbe:
     """``problem``: why the newest try of ``test`` has failed. ``is_awaited``: the verdict on a rank depends on the running try."""
 
     def __init__(self, test: Callable[[], None], changed: Callable[[], None]) -> None:
         self._test, self._changed = test, changed
-        self._calls = Calls(MAX_HANGING)
+        self._calls = BoundedExecutor(MAX_HANGING)
         self._task: asyncio.Task[None] | None = None
         self._answered = asyncio.Event()
         self.problem: str | None = None
@@ -65,7 +65,7 @@ class Probe:
             self._answered.set()
             if problem is None:
                 return
-            await asyncio.sleep(storage_pause(time.monotonic() - begun))
+            await asyncio.sleep(storage_backoff_s(time.monotonic() - begun))
 
     async def _try(self) -> str | None:
         try:
@@ -79,14 +79,14 @@ class Probe:
         return None
 
 
-class StorageProbes:
+class StorageMonitor:
     """``expects_owner``: the job has claimed its folder, so one without an owner record is not the real one."""
 
     def __init__(self, spec: GroupSpec, index: int, changed: Callable[[], None]) -> None:
         self._url, self._name = spec.storage_url, f".probe-{index}"
         self.expects_owner = spec.owns_folder
         self.is_local = local_path(spec.storage_url) is not None  # then ranks run inside it
-        self.reading, self.writing = Probe(self.require_mounted, changed), Probe(self._write, changed)
+        self.reading, self.writing = StorageProbe(self.require_mounted, changed), StorageProbe(self._write, changed)
 
     @property
     def status(self) -> StorageStatus:

@@ -14,10 +14,10 @@ import logging
 import os
 from pathlib import Path
 
-from keepstep.common.network.untrusted_peers import report_strangers_at
-from keepstep.frameworks.registry import strategy_of
+from keepstep.common.network.untrusted_peers import report_untrusted_peers_at
+from keepstep.frameworks.registry import find_strategy
 from workers.agent.generations import GenerationController
-from workers.agent.leader import Leader
+from workers.agent.leader import LeaderTracker
 from workers.agent.parts import AgentParts
 from workers.agent.status import read_progress
 from workers.network.link_probes import PROBE_S
@@ -34,7 +34,7 @@ STRANGER_POLL_S = 2.0  # the kernel's table of sockets takes milliseconds to rea
 class AgentSupervisor:
     """Runs the loops that watch ranks, launcher, folders, neighbors and the coordinator."""
 
-    def __init__(self, parts: AgentParts, generations: GenerationController, leader: Leader, wake_up: asyncio.Event) -> None:
+    def __init__(self, parts: AgentParts, generations: GenerationController, leader: LeaderTracker, wake_up: asyncio.Event) -> None:
         self._parts = parts
         self._context = parts.context
         self._ranks = parts.ranks
@@ -49,7 +49,7 @@ class AgentSupervisor:
         tasks.start(self._exit_without_leader())
         tasks.start(self._parts.kernels.keep())
         tasks.start(self._watch_folders())
-        if strategy_of(spec.framework, spec.strategy).peer_variables:
+        if find_strategy(spec.framework, spec.strategy).peer_variables:
             tasks.start(self._watch_ports())
         if spec.resources.nodes > 1:
             tasks.start(self._watch_links())
@@ -135,7 +135,7 @@ class AgentSupervisor:
         while not self._context.is_closed:
             await asyncio.sleep(STRANGER_POLL_S)
             with contextlib.suppress(OSError):
-                await asyncio.to_thread(report_strangers_at, self._context.shm, self._ranks.ports())
+                await asyncio.to_thread(report_untrusted_peers_at, self._context.shm, self._ranks.ports())
 
     async def _exit_without_leader(self) -> None:
         """End everything and exit once no coordinator can reach this agent any more."""

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import psutil
 
-from keepstep.accelerators.vendors import NVIDIA, node_vendor
-from keepstep.common.validation.secret_masking import Mask
+from keepstep.accelerators.vendors import NVIDIA, detect_vendor
+from keepstep.common.validation.secret_masking import SecretMask
 from keepstep.launcher.warm.rules import ROOMY_MEMORY_PERCENT
 from keepstep.system.free_memory import cgroup_percent
-from workers.agent.isolation import isolate
+from workers.agent.isolation import isolate_process
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.launcher_client import LauncherClient
@@ -24,16 +24,16 @@ from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.secrets import Secrets
 from workers.launchers.rank_environment import node_environment
 from workers.launchers.warm_launchers import warm_launcher_for
-from workers.network.interfaces import interface_of
-from workers.preparation.bundle import unpack
-from workers.preparation.context import CannotPrepare, Preparation
+from workers.network.interfaces import find_interface
+from workers.preparation.bundle import unpack_bundle
+from workers.preparation.context import CannotPrepare, PreparationContext
 from workers.preparation.node import prepare_node
-from workers.storage.folders import local_path, open_folder, read_small
+from workers.storage.folders import local_path, open_folder, read_small_file
 from workers.system.exit_cleanup import sweep_at_exit
 from workers.system.private_files import explain_planted
 from workers.system.processes import MARK, SHM, make_folders, node_mark, temporary_folder
 from workers.system.ray_settings import copy_parent_settings
-from workers.system.unix_users import choose_umask, own
+from workers.system.unix_users import choose_umask, user_folder
 
 PROBLEM_CHARACTERS = 500
 
@@ -46,7 +46,7 @@ class NodeWarmUp:
         try:
             asyncio.run(_warm_up(spec, secrets, node_mark(spec.key, 0, owner)))
         except Exception as error:  # storage libraries raise many types
-            return Mask(secrets.values.values()).text(f"{type(error).__name__}: {error}")[:PROBLEM_CHARACTERS]
+            return SecretMask(secrets.values.values()).text(f"{type(error).__name__}: {error}")[:PROBLEM_CHARACTERS]
         return None
 
 
@@ -62,7 +62,7 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
         choose_umask(Path(spec.storage_url))  # as an agent does, because ranks inherit it from the warm launcher
     user = spec.unix_user and replace(spec.unix_user, gets_folder=False, earlier_folders=())
     spec = replace(spec, unix_user=user, inputs=(), parent_url=None)
-    isolation = isolate(spec, mark)
+    isolation = isolate_process(spec, mark)
     if isolation.problem:
         raise CannotPrepare(isolation.problem)
     _show_first_gpus(spec.resources.gpus_per_node)
@@ -71,11 +71,11 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     home = tmp / "job"
     _copy_job(spec, home)
     spec, changed = replace(spec, storage_url=str(home)), asyncio.Event()
-    context = NodeContext(spec, 0, mark, own(SHM) / mark, tmp, home, changed.set)
-    environment = JobEnvironment(context, interface_of(get_node_ip_address()))
+    context = NodeContext(spec, 0, mark, user_folder(SHM) / mark, tmp, home, changed.set)
+    environment = JobEnvironment(context, find_interface(get_node_ip_address()))
     environment.use_secrets(secrets)
     env = node_environment(os.environ) | {MARK: mark, "TMPDIR": str(tmp)}
-    preparation = Preparation(spec, spec.nodes[0].label, tmp, env, environment.secrets.values, lambda: None)
+    preparation = PreparationContext(spec, spec.nodes[0].label, tmp, env, environment.secrets.values, lambda: None)
     runtime = prepare_node(preparation, is_first=False)
     warm = warm_launcher_for(spec, runtime, isolation.cgroups)
     if warm is None:
@@ -93,7 +93,7 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
 def _show_first_gpus(count: int) -> None:
     """List the GPUs that an agent would get on a free node, because imports may read that variable."""
     if count:
-        name = (node_vendor() or NVIDIA).visible
+        name = (detect_vendor() or NVIDIA).visible
         of_node = os.environ[name].split(",") if os.environ.get(name) else [str(number) for number in range(count)]
         os.environ[name] = ",".join(of_node[:count])
 
@@ -101,7 +101,7 @@ def _show_first_gpus(count: int) -> None:
 def _copy_job(spec: GroupSpec, home: Path) -> None:
     """Fill ``home`` with the job's code, and with the versions that its first node has chosen."""
     (home / "work").mkdir(parents=True)
-    unpack(spec.bundle_url, home / "work")
+    unpack_bundle(spec.bundle_url, home / "work")
     if spec.runtime is None:
         return
     from workers.preparation import image_pull, lock, resolver  # most jobs need none of their imports
@@ -109,6 +109,6 @@ def _copy_job(spec: GroupSpec, home: Path) -> None:
     if (folder := local_path(spec.storage_url)) and (planted := explain_planted(folder)):
         raise CannotPrepare(planted)
     for name in (lock.NAME, image_pull.PIN) if spec.in_container else (lock.NAME,):
-        (home / name).write_bytes(read_small(open_folder(spec.storage_url), name, resolver.LARGEST_LOCK))
-    if outside := lock.outside_folders(lock.Lock.parse((home / lock.NAME).read_text())):
+        (home / name).write_bytes(read_small_file(open_folder(spec.storage_url), name, resolver.LARGEST_LOCK))
+    if outside := lock.list_external_packages(lock.PackageLock.parse((home / lock.NAME).read_text())):
         raise CannotPrepare(f"{outside[0]} comes from a folder outside of the job's code, so only the job itself can build it")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator
 import xxhash
 
 from keepstep.snapshot.formats.checkpoint_format import MANIFEST, FileEntry
-from workers.checkpoint.catalog import checked_chunks, read_manifest
+from workers.checkpoint.catalog import read_manifest, read_verified_chunks
 from workers.storage.folders import LocalFolder, RemoteFolder, open_folder
 from workers.system.memory_budget import estimate_size
 
@@ -20,7 +20,7 @@ BLOCK, RECORD = tarfile.BLOCKSIZE, tarfile.RECORDSIZE
 CHUNK = 1 << 20  # bytes; the server holds two or three chunks in memory per slow client
 
 
-def archive(url: str, reserve: Callable[[int], None] = lambda size: None) -> tuple[int, Generator[bytes]]:
+def stream_archive(url: str, reserve: Callable[[int], None] = lambda size: None) -> tuple[int, Generator[bytes]]:
     """Return the size in bytes and the archive in chunks. Raises StateError if the manifest is damaged, OSError.
 
     ``reserve`` gets the bytes of memory that its list of files holds."""
@@ -29,7 +29,7 @@ def archive(url: str, reserve: Callable[[int], None] = lambda size: None) -> tup
     files = [_describe_manifest(folder, manifest_size), *manifest.files]
     reserve(sum(estimate_size(file.name, file.xxh3) for file in files))
     name = url.rstrip("/").rsplit("/", 1)[-1]
-    content = sum(BLOCK + _padded(file.bytes) for file in files)
+    content = sum(BLOCK + _padded_size(file.bytes) for file in files)
     size = -(-(content + 2 * BLOCK) // RECORD) * RECORD
     return size, _chunks(folder, name, files, size - content)
 
@@ -45,7 +45,7 @@ def _describe_manifest(folder: LocalFolder | RemoteFolder, size: int) -> FileEnt
 def _chunks(folder: LocalFolder | RemoteFolder, name: str, files: list[FileEntry], end: int) -> Generator[bytes]:
     for file in files:
         yield _header(f"{name}/{file.name}", file.bytes)
-        yield from checked_chunks(folder, file, CHUNK)
+        yield from read_verified_chunks(folder, file, CHUNK)
         yield _padding(file.bytes)
     yield bytes(end)
 
@@ -56,9 +56,9 @@ def _header(name: str, size: int) -> bytes:
     return entry.tobuf(tarfile.GNU_FORMAT)  # always one block, however large the file is
 
 
-def _padded(size: int) -> int:
+def _padded_size(size: int) -> int:
     return -(-size // BLOCK) * BLOCK
 
 
 def _padding(size: int) -> bytes:
-    return bytes(_padded(size) - size)
+    return bytes(_padded_size(size) - size)

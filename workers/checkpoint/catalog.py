@@ -25,34 +25,34 @@ from typing import BinaryIO
 import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.checkpoints.contents import Contents
+from keepstep.snapshot.checkpoints.contents import CheckpointContents
 from keepstep.snapshot.formats.checkpoint_format import (
     COMMITTED,
     FOLDER,
     LARGEST_MANIFEST,
     MANIFEST,
     PINNED,
+    CheckpointManifest,
     FileEntry,
     IncompatibleCheckpoint,
-    Manifest,
     age_key,
     folder_name,
-    frozen_is_missing,
     is_frozen,
+    missing_frozen_error,
+    parse_folder_name,
     parse_manifest,
-    parse_name,
 )
-from keepstep.snapshot.writing.memory_reclaim import reclaim
+from keepstep.snapshot.writing.memory_reclaim import reclaim_memory
 from keepstep.state.tree import StateError
 from keepstep.system.free_memory import MARGIN
 from workers.checkpoint.external_checkpoints import CheckpointFolder, OpenBundles, open_checkpoint
 from workers.checkpoint.frozen_files import FrozenFiles, frozen_url, remove_unneeded
 from workers.checkpoint.manifest_scan import scan_manifest
-from workers.checkpoint.staged_share import share_of, size_of_share, write_staged
-from workers.contract.agent_messages import CheckpointProblem, Unfit
+from workers.checkpoint.staged_share import assign_old_ranks, size_of_share, write_staged
+from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 from workers.contract.messages import CheckpointRecord
 from workers.contract.protection import Rollback
-from workers.storage.folders import CHUNK, LocalFolder, open_folder, read_small
+from workers.storage.folders import CHUNK, LocalFolder, open_folder, read_small_file
 from workers.storage.owner import read_owner
 from workers.system.memory_budget import ListTooLarge
 
@@ -61,7 +61,7 @@ REMOVING = "removing"  # file in the folder of a checkpoint that retention has b
 _ROLLBACK = re.compile(r"abandoned-after-(\d{1,16})-a(\d{1,9})-g(\d{1,9})")
 
 
-class NoRoom(StateError):
+class StagingMemoryError(StateError):
     """The checkpoint does not fit into this node's memory."""
 
 
@@ -84,7 +84,7 @@ class CheckpointRef:
         return self.record is None or self.record.finite
 
 
-def catalog(storage_url: str, *, scan: bool = False, deadline: float = math.inf) -> list[CheckpointRef]:
+def list_checkpoints(storage_url: str, *, scan: bool = False, deadline: float = math.inf) -> list[CheckpointRef]:
     """List the checkpoints, newest first. Reads only manifests. Raises OSError if storage itself cannot be read.
 
     ``scan``: limit the memory, as the server must. ``deadline``: raise TimeoutError after this ``time.monotonic()``."""
@@ -97,7 +97,7 @@ def catalog(storage_url: str, *, scan: bool = False, deadline: float = math.inf)
     for name in names:
         if time.monotonic() > deadline:
             raise TimeoutError(f"reading the manifests in {root.url} takes too long")
-        parsed = parse_name(name)
+        parsed = parse_folder_name(name)
         if parsed is None:
             continue
         folder = root.child(name)
@@ -107,10 +107,10 @@ def catalog(storage_url: str, *, scan: bool = False, deadline: float = math.inf)
                 raise StateError(f"its manifest belongs to step {record.step}, attempt {record.attempt}; the folder was renamed")
             refs.append(CheckpointRef(folder.url, *parsed, None, True, record))
         except StateError as error:
-            refs.append(CheckpointRef(folder.url, *parsed, problem_of(error), folder.size(MANIFEST) is not None))
+            refs.append(CheckpointRef(folder.url, *parsed, classify_read_error(error), folder.size(MANIFEST) is not None))
         except OSError as error:
             storage_error = error
-            refs.append(CheckpointRef(folder.url, *parsed, problem_of(error), True))
+            refs.append(CheckpointRef(folder.url, *parsed, classify_read_error(error), True))
     if storage_error is not None and all(ref.problem for ref in refs):
         raise storage_error  # storage failed, not the checkpoints
     marks = [match for file in root.files() if (match := _ROLLBACK.fullmatch(file.name))] if refs else []
@@ -141,7 +141,7 @@ def _apply_marks(newest_first: Sequence[CheckpointRef], marks: Sequence[re.Match
     return refs
 
 
-def imported(url: str, step: int) -> CheckpointRef:
+def find_imported_checkpoint(url: str, step: int) -> CheckpointRef:
     """Return the checkpoint of ``step`` that ``start_from.path`` names. Reads only its manifest."""
     try:
         record = _record(open_checkpoint(url))
@@ -149,10 +149,10 @@ def imported(url: str, step: int) -> CheckpointRef:
             raise StateError(f"it was replaced by a checkpoint of step {record.step} after the job was submitted")
         return CheckpointRef(url, step, record.attempt, record.generation, None, True, record)
     except StateError as error:
-        return CheckpointRef(url, step, 0, 0, problem_of(type(error)(f"{url}: {error}")), True)
+        return CheckpointRef(url, step, 0, 0, classify_read_error(type(error)(f"{url}: {error}")), True)
 
 
-def inspect(url: str, world_size: int | None) -> int:
+def inspect_checkpoint(url: str, world_size: int | None) -> int:
     """Return the step of any checkpoint, if its files are complete and ``world_size`` ranks can use it. Raises StateError, OSError."""
     with ExitStack() as stack:
         bundles = OpenBundles(stack)
@@ -164,12 +164,14 @@ def inspect(url: str, world_size: int | None) -> int:
     return manifest.step
 
 
-def ever_committed(storage_url: str) -> bool:
+def has_ever_committed(storage_url: str) -> bool:
     """Return whether a checkpoint was ever committed here. If not, a folder without a manifest is an unfinished write, not a loss."""
     return open_folder(storage_url).child(FOLDER).size(COMMITTED) is not None
 
 
-def committed(storage_url: str, job_id: str, step: int, attempt: int, generation: int, is_base: bool = False) -> CheckpointRecord | None:
+def find_committed_checkpoint(
+    storage_url: str, job_id: str, step: int, attempt: int, generation: int, is_base: bool = False
+) -> CheckpointRecord | None:
     """Return the checkpoint of ``step`` that this generation committed; None if there is no valid one. Raises OSError."""
     folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation, is_base))
     with suppress(StateError):
@@ -178,23 +180,28 @@ def committed(storage_url: str, job_id: str, step: int, attempt: int, generation
     return None
 
 
-def problem_of(error: Exception) -> CheckpointProblem:
+def classify_read_error(error: Exception) -> CheckpointProblem:
     """Turn an error from reading a checkpoint into a Problem."""
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:  # in shared memory, where it was being copied to
-        return CheckpointProblem(Unfit.NO_ROOM, f"shared memory is full: {error}")
+        return CheckpointProblem(RestoreRejection.NO_ROOM, f"shared memory is full: {error}")
     if not isinstance(error, StateError):
-        return CheckpointProblem(Unfit.UNREADABLE, f"it cannot be read: {type(error).__name__}: {error}")
-    why = next((why for kind, why in _NOT_DAMAGED.items() if isinstance(error, kind)), Unfit.DAMAGED)
+        return CheckpointProblem(RestoreRejection.UNREADABLE, f"it cannot be read: {type(error).__name__}: {error}")
+    why = next((why for kind, why in _NOT_DAMAGED.items() if isinstance(error, kind)), RestoreRejection.DAMAGED)
     return CheckpointProblem(why, str(error))
 
 
-_NOT_DAMAGED: dict[type[StateError], Unfit] = {IncompatibleCheckpoint: Unfit.UNSUITED, NoRoom: Unfit.NO_ROOM}
+_NOT_DAMAGED: dict[type[StateError], RestoreRejection] = {
+    IncompatibleCheckpoint: RestoreRejection.UNSUITED,
+    StagingMemoryError: RestoreRejection.NO_ROOM,
+}
 
 
-def verify(url: str, files: Sequence[FileEntry] | None = None, *, scan: bool = False) -> CheckpointProblem | None:
+def verify_checkpoint(url: str, files: Sequence[FileEntry] | None = None, *, scan: bool = False) -> CheckpointProblem | None:
     """Read and check every byte of a checkpoint. Returns None if all are correct.
 
-    ``files``: read back only this share, and of a frozen file that is known already, only the next slice. ``scan``: see ``catalog``."""
+    ``files``: read back only this share, and of a frozen file that is known already, only the next slice. ``scan``: see
+    ``list_checkpoints``.
+    """
     try:
         folder = open_checkpoint(url)
         for file in read_manifest(folder, scan=scan)[0].files if files is None else files:
@@ -203,14 +210,14 @@ def verify(url: str, files: Sequence[FileEntry] | None = None, *, scan: bool = F
             else:
                 _verify_whole(folder, file)
     except Exception as error:
-        return problem_of(error)
+        return classify_read_error(error)
     return None
 
 
 def _verify_whole(folder: CheckpointFolder, file: FileEntry) -> None:
     try:
         _uncache(folder, file)
-        for _ in checked_chunks(folder, file):
+        for _ in read_verified_chunks(folder, file):
             pass
     except StateError:
         if is_frozen(file.name):
@@ -230,12 +237,12 @@ def staged_name(url: str) -> str:
     return NodeFiles(Path()).staged(url.rstrip("/").rsplit("/", 1)[-1]).name
 
 
-def files_of(url: str) -> list[FileEntry]:
+def list_array_files(url: str) -> list[FileEntry]:
     """Return the array files of a checkpoint. Raises StateError, OSError."""
     return read_manifest(open_checkpoint(url))[0].files
 
 
-def stage(
+def stage_checkpoint(
     url: str, shm: Path, name: str, ranks: Sequence[int], world_size: int, abandoned: threading.Event | None = None
 ) -> CheckpointProblem | None:
     """Copy the share of the node of ``ranks`` to ``shm/name``, and verify it. Returns None if successful.
@@ -246,11 +253,11 @@ def stage(
         folder = open_checkpoint(url)
         manifest = read_manifest(folder)[0]
         check_ranks(manifest, world_size)
-        contents, share = contents_of(folder, manifest), share_of(ranks, world_size, manifest.world_size)
+        contents, share = open_contents(folder, manifest), assign_old_ranks(ranks, world_size, manifest.world_size)
         needed = round(MARGIN * size_of_share(contents, share))
-        if needed > (free := reclaim(shm, needed)):
+        if needed > (free := reclaim_memory(shm, needed)):
             more = "enlarge shared memory or the memory limit, or use more nodes"
-            raise NoRoom(f"it needs {needed} bytes in {shm}, but only {free} are free; {more}")
+            raise StagingMemoryError(f"it needs {needed} bytes in {shm}, but only {free} are free; {more}")
         new_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=shm))  # its own name, because an earlier call may still hang in storage
         write_staged(contents, share, new_folder, abandoned)
         shutil.rmtree(shm / name, ignore_errors=True)
@@ -258,11 +265,11 @@ def stage(
     except Exception as error:
         if new_folder is not None:
             shutil.rmtree(new_folder, ignore_errors=True)
-        return problem_of(error)
+        return classify_read_error(error)
     return None
 
 
-def check_ranks(manifest: Manifest, world_size: int) -> None:
+def check_ranks(manifest: CheckpointManifest, world_size: int) -> None:
     """Raise IncompatibleCheckpoint unless ``world_size`` ranks can use the checkpoint."""
     if manifest.world_size != world_size and not manifest.allows_elastic():
         raise IncompatibleCheckpoint(
@@ -271,7 +278,7 @@ def check_ranks(manifest: Manifest, world_size: int) -> None:
         )
 
 
-def unstage(shm: Path, name: str) -> None:
+def unstage_checkpoint(shm: Path, name: str) -> None:
     """Free the memory of a staged checkpoint."""
     shutil.rmtree(shm / name, ignore_errors=True)
 
@@ -283,19 +290,19 @@ def clear_staged(shm: Path) -> None:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def sweep(storage_url: str, attempt: int, generation: int) -> list[str]:
+def remove_uncommitted(storage_url: str, attempt: int, generation: int) -> list[str]:
     """Remove uncommitted checkpoints of earlier attempts and generations. Returns their URLs."""
     root = open_folder(storage_url).child(FOLDER)
     removed = []
     for name in root.folders():
-        parsed = parse_name(name)
+        parsed = parse_folder_name(name)
         if parsed and parsed[1:] < (attempt, generation) and root.child(name).size(MANIFEST) is None:
             root.child(name).remove_all()
             removed.append(root.child(name).url)
     return removed
 
 
-def discard(storage_url: str, step: int, attempt: int, generation: int, is_base: bool = False) -> None:
+def discard_failed_write(storage_url: str, step: int, attempt: int, generation: int, is_base: bool = False) -> None:
     """Delete the remains of a failed write, but never a committed checkpoint. Raises OSError."""
     folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation, is_base))
     if folder.size(MANIFEST) is None:
@@ -303,12 +310,12 @@ def discard(storage_url: str, step: int, attempt: int, generation: int, is_base:
         remove_unneeded(storage_url, attempt)
 
 
-def remove(url: str) -> bool:
+def remove_checkpoint(url: str) -> bool:
     """Delete a checkpoint unless it is pinned. The manifest goes first, so that nobody uses a half-deleted one. Raises OSError."""
     folder = open_folder(url)
     if folder.size(PINNED) is not None:
         return False
-    # This and ``pin`` each write their file and then look for the other's, so at most one of them succeeds.
+    # This and ``pin_checkpoint`` each write their file and then look for the other's, so at most one of them succeeds.
     with suppress(OSError, StateError):  # a full disk must not prevent the removal, and takes no pin either
         folder.write(REMOVING, [], make_folder=False)
     if folder.size(PINNED) is not None:
@@ -321,7 +328,7 @@ def remove(url: str) -> bool:
     return True
 
 
-def pin(url: str) -> bool:
+def pin_checkpoint(url: str) -> bool:
     """Protect a checkpoint from retention. Returns False if it no longer exists. Raises OSError."""
     folder = open_folder(url)
     if folder.size(MANIFEST) is None:
@@ -336,7 +343,7 @@ def pin(url: str) -> bool:
     return True
 
 
-def unpin(url: str) -> None:
+def unpin_checkpoint(url: str) -> None:
     open_folder(url).remove(PINNED)
 
 
@@ -345,24 +352,24 @@ def generation_in_storage(storage_url: str, attempt: int) -> int:
     owner = read_owner(storage_url)
     found = [owner.generation] if owner is not None and owner.attempt == attempt else []
     folder = open_folder(storage_url)
-    parsed = [parse_name(name) for name in folder.child(FOLDER).folders()]
+    parsed = [parse_folder_name(name) for name in folder.child(FOLDER).folders()]
     found += [p[2] for p in parsed if p is not None and p[1] == attempt]
     found += [int(name[1:]) for name in folder.child("logs").child(f"a{attempt}").folders() if name[:1] == "g" and name[1:].isdecimal()]
     return max(found, default=-1)
 
 
-def read_manifest(folder: CheckpointFolder, *, scan: bool = False) -> tuple[Manifest, int]:
+def read_manifest(folder: CheckpointFolder, *, scan: bool = False) -> tuple[CheckpointManifest, int]:
     """Return the manifest of a checkpoint and its size in bytes. ``scan``: see ``scan_manifest``. Raises StateError, OSError."""
     try:
         if scan:
             return scan_manifest(folder)
-        data = read_small(folder, MANIFEST, LARGEST_MANIFEST)
+        data = read_small_file(folder, MANIFEST, LARGEST_MANIFEST)
     except FileNotFoundError:
         raise StateError("it has no manifest, so it was never committed") from None
     return parse_manifest(data), len(data)
 
 
-def contents_of(folder: CheckpointFolder, manifest: Manifest) -> Contents:
+def open_contents(folder: CheckpointFolder, manifest: CheckpointManifest) -> CheckpointContents:
     """Return the way to read any part or range of a checkpoint in storage. It reads nothing yet."""
 
     def open_at(file: FileEntry, start: int) -> RawIOBase | BinaryIO:
@@ -370,15 +377,15 @@ def contents_of(folder: CheckpointFolder, manifest: Manifest) -> Contents:
         content.seek(start)
         return content
 
-    return Contents(manifest, open_at)
+    return CheckpointContents(manifest, open_at)
 
 
 def _record(folder: CheckpointFolder, *, scan: bool = False) -> CheckpointRecord:
     manifest, size = read_manifest(folder, scan=scan)
-    return record_of(manifest, folder.url, size)
+    return build_checkpoint_record(manifest, folder.url, size)
 
 
-def checked_chunks(folder: CheckpointFolder, file: FileEntry, chunk_size: int = CHUNK) -> Iterator[bytes]:
+def read_verified_chunks(folder: CheckpointFolder, file: FileEntry, chunk_size: int = CHUNK) -> Iterator[bytes]:
     """Yield the file in chunks. Raises StateError at the end if its size or checksum is wrong."""
     digest, size = xxhash.xxh3_64(), 0
     with _open_whole(folder, file) as content:
@@ -401,14 +408,14 @@ def _open_whole(folder: CheckpointFolder, file: FileEntry, bundles: OpenBundles 
         try:
             content = open_checkpoint(frozen_url(folder.url), bundles).open(file.name)
         except FileNotFoundError:
-            raise frozen_is_missing(file.name) from None
+            raise missing_frozen_error(file.name) from None
     if (found := content.seek(0, os.SEEK_END)) != file.bytes:
         content.close()
         raise StateError(f"{file.name} has {found} bytes instead of {file.bytes}; it was truncated")
     return content
 
 
-def record_of(manifest: Manifest, url: str, size: int) -> CheckpointRecord:
+def build_checkpoint_record(manifest: CheckpointManifest, url: str, size: int) -> CheckpointRecord:
     """Describe the checkpoint at ``url``, whose manifest has ``size`` bytes."""
     return CheckpointRecord(
         job_id=manifest.job_id,

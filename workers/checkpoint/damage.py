@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from keepstep.snapshot.formats.checkpoint_format import PINNED, is_frozen
-from workers.checkpoint.catalog import files_of
+from workers.checkpoint.catalog import list_array_files
 from workers.storage.folders import LocalFolder, open_folder
 
 NEWEST_IS_PINNED = "the newest intact checkpoint is pinned, so the drill must not damage it. Wait for the next one, or unpin it"
@@ -16,7 +16,7 @@ def corrupt_byte(url: str) -> str:
     folder = open_folder(url)
     if folder.size(PINNED) is not None:
         raise ValueError(NEWEST_IS_PINNED)
-    largest = max((file for file in files_of(url) if not is_frozen(file.name)), key=lambda file: file.bytes, default=None)
+    largest = max((file for file in list_array_files(url) if not is_frozen(file.name)), key=lambda file: file.bytes, default=None)
     if largest is None:
         raise FileNotFoundError(f"{url} has no array file that the drill could damage")
     at = largest.bytes // 2

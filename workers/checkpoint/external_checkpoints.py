@@ -13,7 +13,7 @@ from functools import partial
 from typing import IO, Any
 from zipfile import ZipFile
 
-from keepstep.snapshot.formats.tar import tar_members
+from keepstep.snapshot.formats.tar import read_tar_members
 from workers.preparation.bundle import open_bundle
 from workers.storage.folders import CHUNK, LocalFolder, RemoteFolder, open_folder
 
@@ -28,7 +28,7 @@ class PackedFolder:
 
     def open(self, name: str) -> io.RawIOBase:
         with ExitStack() as stack:
-            return _Window(*self._member(name, stack), stack.pop_all())
+            return _FileSlice(*self._member(name, stack), stack.pop_all())
 
     def read(self, name: str) -> Iterator[bytes]:
         with self.open(name) as file:
@@ -55,9 +55,9 @@ class OpenBundles:
 def open_checkpoint(url: str, bundles: OpenBundles | None = None) -> CheckpointFolder:
     """Return the files of any checkpoint, for reading."""
     if url.endswith(".tar"):
-        return PackedFolder(url, partial(_in_tar, url, bundles, {}))
+        return PackedFolder(url, partial(_open_in_tar, url, bundles, {}))
     if _IN_BUNDLE.fullmatch(url):
-        return PackedFolder(url, lambda name, stack: _file(f"{url}/{name}", bundles, stack))
+        return PackedFolder(url, lambda name, stack: _open_file(f"{url}/{name}", bundles, stack))
     return open_folder(url)
 
 
@@ -66,7 +66,7 @@ def _open_stored(url: str, stack: ExitStack) -> Any:
     return stack.enter_context(open_folder(folder or "/").open(name))
 
 
-def _file(url: str, bundles: OpenBundles | None, stack: ExitStack) -> tuple[IO[bytes], int, int]:
+def _open_file(url: str, bundles: OpenBundles | None, stack: ExitStack) -> tuple[IO[bytes], int, int]:
     """Open a file, which may be in a bundle. Returns (the file, 0, its size in bytes)."""
     inside = _IN_BUNDLE.fullmatch(url)
     if not inside:
@@ -80,20 +80,20 @@ def _file(url: str, bundles: OpenBundles | None, stack: ExitStack) -> tuple[IO[b
     return stack.enter_context(bundle.open(entry)), 0, entry.file_size
 
 
-def _in_tar(
+def _open_in_tar(
     url: str, bundles: OpenBundles | None, members: dict[str, tuple[int, int]], name: str, stack: ExitStack
 ) -> tuple[IO[bytes], int, int]:
     """The first call fills ``members``, because listing a tar in a bucket takes one request per file."""
-    file = _file(url, bundles, stack)[0]
+    file = _open_file(url, bundles, stack)[0]
     if not members:
         file.seek(0)
-        members |= tar_members(file)
+        members |= read_tar_members(file)
     if name not in members:
         raise FileNotFoundError(f"{url} has no {name}")
     return file, *members[name]
 
 
-class _Window(io.RawIOBase):
+class _FileSlice(io.RawIOBase):
     """``size`` bytes of ``file`` from ``offset`` on, as a file."""
 
     def __init__(self, file: IO[bytes], offset: int, size: int, opened: ExitStack) -> None:

@@ -12,11 +12,19 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 
-from keepstep.snapshot.formats.blocks import BLOCK, matches
-from keepstep.snapshot.formats.checkpoint_format import FOLDER, FROZEN, LARGEST_MANIFEST, MANIFEST, FileEntry, parse_manifest, parse_name
-from keepstep.snapshot.formats.file_index import changed, parse_index
+from keepstep.snapshot.formats.blocks import BLOCK, matches_checksums
+from keepstep.snapshot.formats.checkpoint_format import (
+    FOLDER,
+    FROZEN,
+    LARGEST_MANIFEST,
+    MANIFEST,
+    FileEntry,
+    parse_folder_name,
+    parse_manifest,
+)
+from keepstep.snapshot.formats.file_index import checksum_error, parse_index
 from keepstep.state.tree import StateError
-from workers.storage.folders import CHUNK, LocalFolder, RemoteFolder, open_folder, read_small
+from workers.storage.folders import CHUNK, LocalFolder, RemoteFolder, open_folder, read_small_file
 from workers.storage.owner import read_owner
 
 SLICES = 32  # a checkpoint checks two: one before it refers to the file, and one when it is read back
@@ -49,7 +57,7 @@ class FrozenFiles:
     def _turn(self, file: FileEntry) -> int | None:
         """Return the next slice, or None if this generation has not read the whole file."""
         with suppress(StateError, OSError, ValueError, TypeError, RecursionError):
-            reader, turn = json.loads(read_small(self.folder, file.name + NOTE))
+            reader, turn = json.loads(read_small_file(self.folder, file.name + NOTE))
             return range(SLICES).index(turn) if reader == self._reader else None
         return None
 
@@ -65,8 +73,8 @@ class FrozenFiles:
             content.seek(start)
             for at in range(start, min(end, index), CHUNK):
                 size = min(CHUNK, end - at, index - at)
-                if len(data := content.read(size)) != size or not matches(memoryview(data), sums, at):
-                    raise changed(file.name)
+                if len(data := content.read(size)) != size or not matches_checksums(memoryview(data), sums, at):
+                    raise checksum_error(file.name)
                 report(size)
 
 
@@ -81,23 +89,23 @@ def remove_unneeded(storage_url: str, attempt: int) -> None:
     starts no write meanwhile. Raises OSError."""
     root = open_folder(storage_url).child(FOLDER)
     names = [file.name for file in root.child(FROZEN).files()]
-    if not names or (owner := read_owner(storage_url)) is None or owner.attempt != attempt or (needed := _needed(root)) is None:
+    if not names or (owner := read_owner(storage_url)) is None or owner.attempt != attempt or (needed := _list_needed_files(root)) is None:
         return
     for name in names:
         if name.removesuffix(NOTE) not in needed and read_owner(storage_url) == owner:
             root.child(FROZEN).remove(name)
 
 
-def _needed(root: LocalFolder | RemoteFolder) -> set[str] | None:
+def _list_needed_files(root: LocalFolder | RemoteFolder) -> set[str] | None:
     """Return the names in all manifests, or None if we cannot know what some checkpoint needs.
 
     Folders with other names count too, because a user may keep a checkpoint by copying or renaming it."""
     needed: set[str] = set()
     for name in root.folders():
-        if parse_name(name) is None and root.child(name).size(MANIFEST) is None:
+        if parse_folder_name(name) is None and root.child(name).size(MANIFEST) is None:
             continue
         try:
-            needed.update(file.name for file in parse_manifest(read_small(root.child(name), MANIFEST, LARGEST_MANIFEST)).files)
+            needed.update(file.name for file in parse_manifest(read_small_file(root.child(name), MANIFEST, LARGEST_MANIFEST)).files)
         except (FileNotFoundError, StateError):  # in progress, too new, or damaged: retention removes that one in its turn
             return None
     return needed

@@ -18,9 +18,9 @@ from keepstep.snapshot.formats.checkpoint_format import (
     CHANGED_MANIFEST,
     LARGEST_MANIFEST,
     MANIFEST,
+    CheckpointManifest,
     FileEntry,
     IncompatibleCheckpoint,
-    Manifest,
     check_file_count,
     check_format,
     check_plausible,
@@ -44,7 +44,7 @@ _FIELD_OR_FILE = re.compile(
 )
 
 
-def scan_manifest(folder: CheckpointFolder) -> tuple[Manifest, int]:
+def scan_manifest(folder: CheckpointFolder) -> tuple[CheckpointManifest, int]:
     """Return a manifest and its size in bytes. A large one lacks nodes, trees and the places of indexes. Raises StateError, OSError."""
     with folder.open(MANIFEST) as file:
         size = file.seek(0, os.SEEK_END)
@@ -94,7 +94,7 @@ def _find_matches(chunks: Iterable[bytes]) -> Iterator[re.Match[bytes]]:
         text = text[max(end, len(text) - _LONGEST_MATCH) :]
 
 
-def _build_manifest(matches: Iterable[re.Match[bytes]]) -> Manifest:
+def _build_manifest(matches: Iterable[re.Match[bytes]]) -> CheckpointManifest:
     fields: dict[str, Any] = {}
     files = []
     for found in matches:
@@ -107,6 +107,6 @@ def _build_manifest(matches: Iterable[re.Match[bytes]]) -> Manifest:
             fields[name] = json.loads(found["value"])
     check_format(fields["format"])
     fields.setdefault("elastic", True)  # format 1 has this in its trees, so we leave the check to the nodes
-    manifest = Manifest(**fields, nodes=[], files=files)
+    manifest = CheckpointManifest(**fields, nodes=[], files=files)
     check_plausible(manifest)
     return manifest

@@ -11,54 +11,54 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from keepstep.snapshot.checkpoints.contents import Contents, Extent
-from keepstep.snapshot.formats.slots import Part
+from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
+from keepstep.snapshot.formats.slots import SectionKind
 from keepstep.state.tree import StateError
-from workers.checkpoint.catalog import check_ranks, contents_of, read_manifest
+from workers.checkpoint.catalog import check_ranks, open_contents, read_manifest
 from workers.checkpoint.external_checkpoints import open_checkpoint
 from workers.checkpoint.pinned_snapshots import PinnedPart, UnusableSnapshot, open_pinned
 
-Slots = Mapping[int, Mapping[Part, PinnedPart]]
+PinnedSlots = Mapping[int, Mapping[SectionKind, PinnedPart]]
 
 
-def try_share(url: str, shm: Path, step: int, ranks: Sequence[int], world_size: int, abandoned: threading.Event) -> bool:
+def try_restoring_share(url: str, shm: Path, step: int, ranks: Sequence[int], world_size: int, abandoned: threading.Event) -> bool:
     """Test the own state of ``ranks``, and the shared arrays that their node has written. Return whether the snapshots were still there.
 
     Raises StateError if a restart would fail or get other bytes, InterruptedError once ``abandoned`` is set, and the errors of storage."""
     folder = open_checkpoint(url)
     manifest, _ = read_manifest(folder)
     check_ranks(manifest, world_size)
-    contents = contents_of(folder, manifest)
-    parts = [*((rank, Part.SHARED) for rank in ranks[:1]), *((rank, Part.OWN) for rank in ranks)]
+    contents = open_contents(folder, manifest)
+    parts = [*((rank, SectionKind.SHARED) for rank in ranks[:1]), *((rank, SectionKind.OWN) for rank in ranks)]
     with suppress(UnusableSnapshot), open_pinned(shm, ranks, step) as slots:
         for rank, part in parts:
             _compare(contents, rank, part, slots, abandoned)
         return True
     for rank, part in parts:
-        for _ in _streamed(contents, _arrays(contents, rank, part), abandoned):
+        for _ in _stream_blocks(contents, _arrays(contents, rank, part), abandoned):
             pass
     return False
 
 
-def _arrays(contents: Contents, rank: int, part: Part) -> dict[str, Extent]:
+def _arrays(contents: CheckpointContents, rank: int, part: SectionKind) -> dict[str, FileExtent]:
     """Return the arrays of a part that the node of ``rank`` must test."""
     extents, manifest = contents.extents(rank, part), contents.manifest
-    if part is Part.OWN:
+    if part is SectionKind.OWN:
         return extents
     node = next((index for index, ranks in enumerate(manifest.nodes) if rank in ranks), None)
     written = {file.name for file in manifest.files if file.node == node}
     return {path: extent for path, extent in extents.items() if extent.file in written}
 
 
-def _compare(contents: Contents, rank: int, part: Part, slots: Slots, abandoned: threading.Event) -> None:
+def _compare(contents: CheckpointContents, rank: int, part: SectionKind, slots: PinnedSlots, abandoned: threading.Event) -> None:
     def differs(path: str) -> StateError:
         return StateError(f"rank {rank}: {path} differs from the snapshot of step {contents.manifest.step}")
 
     if contents.tree(rank, part) != slots[rank][part].slot.tree:
         raise differs(f"the description of its {part} state")
-    pinned = [parts[part] for parts in slots.values()] if part is Part.SHARED else [slots[rank][part]]
+    pinned = [parts[part] for parts in slots.values()] if part is SectionKind.SHARED else [slots[rank][part]]
     holders = {path: holder for holder in pinned for path in holder.slot.arrays}
-    for path, at, data, start, end in _streamed(contents, _arrays(contents, rank, part), abandoned):
+    for path, at, data, start, end in _stream_blocks(contents, _arrays(contents, rank, part), abandoned):
         slot = holders[path].slot
         if not data.startswith(slot.arrays[path][at : at + end - start], start):  # compares without a copy
             for _ in holders[path].pieces(slot.tied.get(path, path)):  # raises if the snapshot is to blame
@@ -66,13 +66,15 @@ def _compare(contents: Contents, rank: int, part: Part, slots: Slots, abandoned:
             raise differs(path)
 
 
-def _streamed(contents: Contents, arrays: Mapping[str, Extent], abandoned: threading.Event) -> Iterator[tuple[str, int, bytes, int, int]]:
+def _stream_blocks(
+    contents: CheckpointContents, arrays: Mapping[str, FileExtent], abandoned: threading.Event
+) -> Iterator[tuple[str, int, bytes, int, int]]:
     """Read each file once. Yield (path, offset in the array, a verified block, start and end of the array's piece in it)."""
     for file in dict.fromkeys(extent.file for extent in arrays.values()):
         waiting = deque(sorted((at.start, at.start + at.size, path) for path, at in arrays.items() if at.file == file))
         begun: list[tuple[int, int, str]] = []
         first = 0
-        for chunk in contents.chunks(Extent(file, 0, max(end for _, end, _ in waiting))):
+        for chunk in contents.chunks(FileExtent(file, 0, max(end for _, end, _ in waiting))):
             if abandoned.is_set():
                 raise InterruptedError("the test was canceled")
             data, stop = bytes(chunk), first + len(chunk)

@@ -13,7 +13,7 @@ from pathlib import Path
 from keepstep.protocol.node_files import MAX_FILE_BYTES
 from keepstep.protocol.verification import DELIVERED_SLOT, parse_sketch, read_sketches, write_sketch
 from keepstep.snapshot.formats.checkpoint_format import rank_file
-from workers.storage.folders import open_folder, read_small
+from workers.storage.folders import open_folder, read_small_file
 
 PREFIX = "sketches-"  # the node's first rank follows
 _SIZE = struct.Struct("<I")  # before each rank's sketch; 0: it has none
@@ -35,7 +35,7 @@ def store_sketches(shm: Path, url: str, step: int, ranks: Sequence[int], stored:
 
 def deliver_sketches(url: str, shm: Path, ranks: Sequence[int]) -> None:
     """Give each rank its sketch. The rank checks whether it fits the restored state. Raises StateError, OSError, struct.error."""
-    content = BytesIO(read_small(open_folder(url), f"{PREFIX}{ranks[0]}", len(ranks) * MAX_FILE_BYTES))
+    content = BytesIO(read_small_file(open_folder(url), f"{PREFIX}{ranks[0]}", len(ranks) * MAX_FILE_BYTES))
     for rank in ranks:
         (size,) = _SIZE.unpack(content.read(_SIZE.size))
         if sketch := parse_sketch(content.read(size)):

@@ -14,29 +14,29 @@ from pathlib import Path
 
 import xxhash
 
-from keepstep.snapshot.checkpoints.contents import Contents, Extent
-from keepstep.snapshot.formats.file_index import RunningSums
+from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
+from keepstep.snapshot.formats.file_index import RunningChecksums
 from keepstep.snapshot.formats.layout import ALIGN
-from keepstep.snapshot.formats.slots import COMPLETE, HEADER, NOTHING, OWN_ONLY, Part, slot_path
+from keepstep.snapshot.formats.slots import COMPLETE, HEADER, NOTHING, OWN_ONLY, SectionKind, slot_path
 from keepstep.snapshot.reading.remote_shards import SHARED_FILE
 
 
-def share_of(ranks: Sequence[int], world_size: int, saved_by: int) -> list[int]:
+def assign_old_ranks(ranks: Sequence[int], world_size: int, saved_by: int) -> list[int]:
     """Return which of the ``saved_by`` old ranks the node of ``ranks`` keeps. Each has one node, which probably needs most of it."""
     return [old for rank in ranks for old in range(-(-rank * saved_by // world_size), -(-(rank + 1) * saved_by // world_size))]
 
 
-def size_of_share(contents: Contents, share: Sequence[int]) -> int:
+def size_of_share(contents: CheckpointContents, share: Sequence[int]) -> int:
     """Return about how many bytes ``write_staged`` takes. Raises StateError and OSError."""
     return sum(file.bytes for part in _parts(share) for file in contents.files(*part))
 
 
-def write_staged(contents: Contents, share: Sequence[int], folder: Path, abandoned: threading.Event | None) -> None:
+def write_staged(contents: CheckpointContents, share: Sequence[int], folder: Path, abandoned: threading.Event | None) -> None:
     """Write and verify the files. Raises StateError and OSError, also once ``abandoned`` is set."""
     manifest = contents.manifest
     for rank, part in _parts(share):
-        tree, sums = contents.tree(rank, part), RunningSums()
-        with open(folder / SHARED_FILE if part is Part.SHARED else slot_path(folder, rank, 0), "wb") as out:
+        tree, sums = contents.tree(rank, part), RunningChecksums()
+        with open(folder / SHARED_FILE if part is SectionKind.SHARED else slot_path(folder, rank, 0), "wb") as out:
             out.seek(HEADER)
             for chunk in _image(contents, rank, part):
                 if abandoned is not None and abandoned.is_set():
@@ -50,7 +50,7 @@ def write_staged(contents: Contents, share: Sequence[int], folder: Path, abandon
                 replace(NOTHING, rank=rank, world_size=manifest.world_size, step=manifest.step),
                 xxhash.xxh3_64_intdigest(text),
             )
-            if part is Part.SHARED:
+            if part is SectionKind.SHARED:
                 header = replace(header, state=COMPLETE, shared_arrays=size, shared_text=len(text), shared_xxh3=checksum)
             else:
                 header = replace(header, state=OWN_ONLY, own_arrays=size, own_text=len(text), own_xxh3=checksum)
@@ -58,12 +58,12 @@ def write_staged(contents: Contents, share: Sequence[int], folder: Path, abandon
             out.write(header.pack())
 
 
-def _parts(share: Sequence[int]) -> list[tuple[int, Part]]:
-    return [(0, Part.SHARED), *((rank, Part.OWN) for rank in share)]
+def _parts(share: Sequence[int]) -> list[tuple[int, SectionKind]]:
+    return [(0, SectionKind.SHARED), *((rank, SectionKind.OWN) for rank in share)]
 
 
-def _image(contents: Contents, rank: int, part: Part) -> Iterator[bytes | memoryview]:
-    files = [Extent(file.name, 0, file.bytes - file.index_bytes) for file in contents.files(rank, part)]
+def _image(contents: CheckpointContents, rank: int, part: SectionKind) -> Iterator[bytes | memoryview]:
+    files = [FileExtent(file.name, 0, file.bytes - file.index_bytes) for file in contents.files(rank, part)]
     starts, end = {}, 0
     for file in files:
         starts[file.file], end = end, end + file.size + -file.size % ALIGN

@@ -10,13 +10,13 @@ import re
 from keepstep.snapshot.formats.checkpoint_format import FOLDER, MANIFEST, parse_base_name
 from workers.checkpoint.catalog import CheckpointRef
 from workers.checkpoint.sketches import has_sketches
-from workers.contract.agent_messages import CheckpointFound
+from workers.contract.agent_messages import CatalogEntry
 from workers.storage.folders import open_folder
 
 _KEPT = re.compile(r"kept-step-(\d{1,12})")
 
 
-def find_base(storage_url: str, newest: CheckpointRef) -> CheckpointFound | None:
+def find_base(storage_url: str, newest: CheckpointRef) -> CatalogEntry | None:
     """Return the base checkpoint that was written after ``newest``, if it is complete."""
     root = open_folder(storage_url).child(FOLDER)
     for name in root.folders():
@@ -25,7 +25,7 @@ def find_base(storage_url: str, newest: CheckpointRef) -> CheckpointFound | None
             continue
         folder = root.child(name)
         if folder.size(MANIFEST) is not None and has_sketches(folder.url):
-            return CheckpointFound(folder.url, parsed[0])
+            return CatalogEntry(folder.url, parsed[0])
     return None
 
 

@@ -24,31 +24,31 @@ from keepstep.snapshot.formats.checkpoint_format import (
     FROZEN,
     MANIFEST,
     USUAL_FORMAT,
+    CheckpointManifest,
     FileEntry,
-    Manifest,
     NodeShare,
     SavedTree,
     allows_elastic,
+    encode_manifest,
     folder_name,
     frozen_file,
     is_finite,
     is_frozen,
-    manifest_bytes,
-    merge,
+    merge_shares,
     rank_file,
     shared_file,
 )
-from keepstep.snapshot.formats.file_index import FilePlan, RunningSums, plan_file
-from keepstep.snapshot.formats.layout import partition, specs_from_json
-from keepstep.snapshot.formats.slots import Part
+from keepstep.snapshot.formats.file_index import FilePlan, RunningChecksums, plan_file
+from keepstep.snapshot.formats.layout import partition_by_size, specs_from_json
+from keepstep.snapshot.formats.slots import SectionKind
 from keepstep.state.saved_stages import REPLICA, STAGES
 from keepstep.state.tree import LeafSpec, StateError, safetensors_type
-from workers.checkpoint.catalog import record_of
+from workers.checkpoint.catalog import build_checkpoint_record
 from workers.checkpoint.frozen_files import FrozenFiles
 from workers.checkpoint.pinned_snapshots import PIECE_BYTES, PinnedPart, UnusableSnapshot, open_pinned
 from workers.contract.messages import CheckpointRecord
 from workers.storage.folders import LocalFolder, RemoteFolder, open_folder
-from workers.storage.owner import FolderOwner, check
+from workers.storage.owner import FolderOwner, check_ownership
 from workers.system.background import start_thread
 
 SAMPLE_BYTES = 16_384  # of each array; an update with NaN gradients fills whole arrays
@@ -60,11 +60,11 @@ _INFINITY = {"F64": (8, 0x7FF << 52), "F32": (4, 0xFF << 23), "F16": (2, 0x1F <<
 MOST_SHARED_FILES = 64  # every node of a restart opens all of them
 MOST_THREADS = 8  # files that a node writes at once
 MIN_FROZEN_BYTES, MIN_FROZEN_SHARE = 8 << 20, 0.1  # of a file's arrays; less is not worth a file of its own
-Progress = Callable[[int, int], None]  # (bytes written, total bytes); an exception from it aborts the write
+ProgressCallback = Callable[[int, int], None]  # (bytes written, total bytes); an exception from it aborts the write
 
 
 @dataclass(frozen=True)
-class _File:
+class _PlannedFile:
     """A file to write. ``holders``: the slot of each array, by path. ``frozen``: the paths that go into a frozen file instead."""
 
     name: str
@@ -92,7 +92,7 @@ def write_share(
     node_index: int,
     node_count: int,
     ranks: Sequence[int],
-    progress: Progress = lambda written, total: None,
+    progress: ProgressCallback = lambda written, total: None,
     is_base: bool = False,
 ) -> NodeShare:
     """Write this node's share of the checkpoint of ``step``. The slots of its ``ranks`` must be pinned at that step.
@@ -102,7 +102,7 @@ def write_share(
     if folder.size(MANIFEST) is not None:
         raise StateError(f"{folder.url} is committed already; KeepStep never overwrites a checkpoint")
     with open_pinned(shm, ranks, step) as slots:
-        shared, own = ([slots[rank][part] for rank in ranks] for part in (Part.SHARED, Part.OWN))
+        shared, own = ([slots[rank][part] for rank in ranks] for part in (SectionKind.SHARED, SectionKind.OWN))
         tree, tied = shared[0].slot.tree, {path: first for part in shared for path, first in part.slot.tied.items()}
         for rank, part in zip(ranks, shared, strict=True):
             if part.slot.tree != tree:
@@ -111,7 +111,7 @@ def write_share(
         files = _shared_files(shared, tied, listed, node_index, node_count)
         for rank, part in zip(ranks, own, strict=True):
             slot = part.slot
-            files.append(_file(rank_file(rank), _stored(slot.tree, slot.tied), slot.tied, slot.frozen, slot.tree, [part]))
+            files.append(_plan_file(rank_file(rank), _list_stored_leaves(slot.tree, slot.tied), slot.tied, slot.frozen, slot.tree, [part]))
         entries = _write_all(folder, FrozenFiles(folder.url), files, node_index, progress)
         nan, trees = sum(file.nan_bytes() for file in files), [part.slot.tree for part in own]
         replica = xxhash.xxh3_64_hexdigest(b"".join(part.slot.sums for part in shared))
@@ -123,32 +123,34 @@ def write_share(
     return NodeShare(node_index, node_count, list(ranks), entries, agreed, *facts, stage_bytes=stage_bytes)
 
 
-def _shared_files(parts: Sequence[PinnedPart], tied: Mapping[str, str], listed: Set[str], node_index: int, node_count: int) -> list[_File]:
+def _shared_files(
+    parts: Sequence[PinnedPart], tied: Mapping[str, str], listed: Set[str], node_index: int, node_count: int
+) -> list[_PlannedFile]:
     """The first nodes split the shared arrays by size. Node 0 also writes their description."""
     tree = parts[0].slot.tree
-    specs = _stored(tree, tied)
-    owner = partition({spec.path: spec.size for spec in specs}, min(node_count, MOST_SHARED_FILES))
+    specs = _list_stored_leaves(tree, tied)
+    owner = partition_by_size({spec.path: spec.size for spec in specs}, min(node_count, MOST_SHARED_FILES))
     mine = [spec for spec in specs if owner[spec.path] == node_index]
-    return [_file(shared_file(node_index), mine, tied, listed, None if node_index else tree, parts)] if mine or not node_index else []
+    return [_plan_file(shared_file(node_index), mine, tied, listed, None if node_index else tree, parts)] if mine or not node_index else []
 
 
-def _stored(tree: SavedTree, tied: Mapping[str, str]) -> list[LeafSpec]:
+def _list_stored_leaves(tree: SavedTree, tied: Mapping[str, str]) -> list[LeafSpec]:
     return [spec for spec in specs_from_json(tree.leaves) if spec.path not in tied]
 
 
-def _file(
+def _plan_file(
     name: str, specs: Sequence[LeafSpec], tied: Mapping[str, str], listed: Set[str], tree: SavedTree | None, parts: Sequence[PinnedPart]
-) -> _File:
+) -> _PlannedFile:
     """``listed``: the paths that the snapshots list as frozen."""
     holders = {path: part for part in parts for path in part.extents}
     if missing := [spec.path for spec in specs if spec.path not in holders]:
         raise StateError(f"this node's snapshots lack {len(missing)} arrays, such as {missing[0]}")
     frozen = {spec.path: spec.size for spec in specs if spec.path in listed}
     pays = sum(frozen.values()) >= max(MIN_FROZEN_BYTES, MIN_FROZEN_SHARE * sum(spec.size for spec in specs))
-    return _File(name, specs, frozenset(frozen if pays else ()), tied, tree, holders)
+    return _PlannedFile(name, specs, frozenset(frozen if pays else ()), tied, tree, holders)
 
 
-def commit(
+def commit_checkpoint(
     storage_url: str,
     job_id: str,
     attempt: int,
@@ -167,7 +169,7 @@ def commit(
     Raises StateError if the shares are incomplete, Fenced if a later generation owns the folder, Abandoned, OSError."""
     root = open_folder(storage_url).child(FOLDER)
     folder = root.child(folder_name(step, attempt, generation, is_base))
-    nodes, files = merge(shares, world_size)
+    nodes, files = merge_shares(shares, world_size)
     if _mixes_replicas(shares):
         raise UnusableSnapshot("the nodes' replicas differ, and a checkpoint would mix them. The previous checkpoint is intact")
     places = [folder, root.child(FROZEN)] if any(is_frozen(file.name) for file in files) else [folder]
@@ -177,16 +179,18 @@ def commit(
             url = places[is_frozen(file.name)].url
             raise StateError(f"{url}/{file.name} has {found} bytes, but its writer reported {file.bytes}; not committed")
     facts = (all(share.finite for share in shares), is_ruined(shares), all(share.elastic for share in shares))
-    manifest = Manifest(job_id, attempt, generation, step, world_size, nodes, started_at, now, files, *facts, max(s.format for s in shares))
-    data = manifest_bytes(manifest)
-    check(storage_url, FolderOwner(job_id, attempt, generation))
+    manifest = CheckpointManifest(
+        job_id, attempt, generation, step, world_size, nodes, started_at, now, files, *facts, max(s.format for s in shares)
+    )
+    data = encode_manifest(manifest)
+    check_ownership(storage_url, FolderOwner(job_id, attempt, generation))
     if not wanted():
-        raise Abandoned(f"generation {generation} ended before the commit, or the write was abandoned")
+        raise WriteAbandonedError(f"generation {generation} ended before the commit, or the write was abandoned")
     size, _ = folder.write(MANIFEST, [data])
     with suppress(Exception):  # the checkpoint is valid anyway; the next commit tries again
         if root.size(COMMITTED) is None:
             root.write(COMMITTED, [])
-    return record_of(manifest, folder.url, size)
+    return build_checkpoint_record(manifest, folder.url, size)
 
 
 def _mixes_replicas(shares: Sequence[NodeShare]) -> bool:
@@ -195,14 +199,14 @@ def _mixes_replicas(shares: Sequence[NodeShare]) -> bool:
     return len(comparable) > 1 and not all(share.has_digests for share in shares)
 
 
-class Abandoned(StateError):
+class WriteAbandonedError(StateError):
     """The checkpoint is no longer needed."""
 
 
 class _ProgressMeter:
     """Counts the bytes that all threads have written, and reports them. After ``failure`` is set, it stops every thread."""
 
-    def __init__(self, total: int, progress: Progress) -> None:
+    def __init__(self, total: int, progress: ProgressCallback) -> None:
         self._total, self._progress, self._written, self._lock = total, progress, 0, threading.Lock()
         self.failure: BaseException | None = None
         progress(0, total)
@@ -210,7 +214,7 @@ class _ProgressMeter:
     def add(self, count: int) -> None:
         with self._lock:
             if self.failure is not None:
-                raise Abandoned("another file of this share could not be written")
+                raise WriteAbandonedError("another file of this share could not be written")
             self._written += count
             self._progress(self._written, self._total)
 
@@ -231,7 +235,7 @@ class _ProgressMeter:
 
 
 def _write_all(
-    folder: LocalFolder | RemoteFolder, frozen: FrozenFiles, files: Sequence[_File], node_index: int, progress: Progress
+    folder: LocalFolder | RemoteFolder, frozen: FrozenFiles, files: Sequence[_PlannedFile], node_index: int, progress: ProgressCallback
 ) -> list[FileEntry]:
     total = sum(spec.size for file in files for spec in file.specs)
     meter = _ProgressMeter(total, progress)
@@ -240,7 +244,7 @@ def _write_all(
 
     places = threading.Semaphore(MOST_THREADS)
 
-    def write(file: _File) -> list[FileEntry]:
+    def write(file: _PlannedFile) -> list[FileEntry]:
         try:
             with places:
                 return _write(folder, frozen, file, node_index, meter)
@@ -255,12 +259,14 @@ def _write_all(
     return entries
 
 
-def _write(folder: LocalFolder | RemoteFolder, frozen: FrozenFiles, file: _File, node_index: int, meter: _ProgressMeter) -> list[FileEntry]:
+def _write(
+    folder: LocalFolder | RemoteFolder, frozen: FrozenFiles, file: _PlannedFile, node_index: int, meter: _ProgressMeter
+) -> list[FileEntry]:
     """Write a file, and then its frozen file unless storage has a sound one. ``remove_unneeded`` relies on this order."""
     changing = [spec for spec in file.specs if spec.path not in file.frozen]
-    kept = _Bytes(plan_file([spec for spec in file.specs if spec.path in file.frozen], file.tied, None), file.holders)
+    kept = _FileContent(plan_file([spec for spec in file.specs if spec.path in file.frozen], file.tied, None), file.holders)
     others = [kept.as_frozen(node_index, meter)] if file.frozen else []
-    main = _Bytes(plan_file(changing, file.tied, file.tree, [other.name for other in others]), file.holders)
+    main = _FileContent(plan_file(changing, file.tied, file.tree, [other.name for other in others]), file.holders)
     entry = main.entry(file.name, *folder.write(file.name, main.chunks(meter.add)), node_index)
     for other in others:
         try:
@@ -273,14 +279,14 @@ def _write(folder: LocalFolder | RemoteFolder, frozen: FrozenFiles, file: _File,
     return [entry, *others]
 
 
-class _Bytes:
+class _FileContent:
     """The bytes of a file, straight from the slots."""
 
     def __init__(self, plan: FilePlan, holders: Mapping[str, PinnedPart]) -> None:
         self.plan, self._holders, self._index = plan, holders, b""
 
     def chunks(self, report: Callable[[int], None]) -> Iterator[bytes | memoryview]:
-        running = RunningSums()
+        running = RunningChecksums()
         running.add(self.plan.prefix)
         yield self.plan.prefix
         for spec in self.plan.specs:

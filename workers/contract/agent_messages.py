@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.replicas import RankDigests
 from keepstep.protocol.report import ErrorReport, Identifier, Source
 from keepstep.protocol.verification import SketchHeader, StepVerdict
@@ -15,7 +15,7 @@ from keepstep.snapshot.formats.slots import StoredSnapshot
 from workers.contract.messages import FailureClass, RankReport, SaveProgress
 
 
-class WaitsFor(StrEnum):
+class KernelWait(StrEnum):
     """What a thread waits for in the kernel. SOMETHING: a timer, a reply, a CPU, or a file lock."""
 
     LOCK = "a lock"  # that only another thread of its process can release
@@ -35,13 +35,13 @@ class ProcessStack:
     frames: tuple[Identifier, ...]
     place: Identifier | None  # innermost frame of the user's own code
     works: bool | None = None  # it used CPU time or moved data; None: unknown
-    waits_for: WaitsFor = WaitsFor.UNKNOWN  # what its main thread waited for all the time
+    waits_for: KernelWait = KernelWait.UNKNOWN  # what its main thread waited for all the time
     helper: Identifier | None = None  # where another thread is busy with work that may end
     in_compiled_call: bool = False  # the user's line waits inside a function that the framework has compiled
 
 
 @dataclass(frozen=True)
-class Collective:
+class CollectiveWait:
     """An operation that a rank has entered and that has not ended. ``number`` counts within ``group``."""
 
     name: Identifier
@@ -62,12 +62,12 @@ class RankStacks:
     own: ProcessStack
     children: tuple[ProcessStack, ...]
     text: str
-    pending: Collective | None = None  # the oldest one, from PyTorch's flight recorder
+    pending: CollectiveWait | None = None  # the oldest one, from PyTorch's flight recorder
     entered: dict[Identifier, int] = field(default_factory=dict)  # by process group: the number of the rank's last collective
 
 
 @dataclass(frozen=True)
-class Copy:
+class SnapshotCopy:
     """A copy of a rank's state at ``step`` in a node's memory. ``whole``: includes the arrays that all ranks share. Verified only when
     used."""
 
@@ -81,7 +81,7 @@ GenerationId = tuple[int, int]  # (attempt, generation); an attempt may reuse th
 
 
 @dataclass(frozen=True)
-class Lineage:
+class SnapshotLineage:
     """A node's snapshots belong to the history of ``generation``. Up to the step ``restored``, that is also the history of ``parent``."""
 
     generation: GenerationId
@@ -90,42 +90,42 @@ class Lineage:
 
 
 @dataclass(frozen=True)
-class Holder:
+class SnapshotHolder:
     """A node that has a part in its snapshot of ``rank``."""
 
     node: int
     rank: int
-    port: InboxAddress
+    port: PeerAddress
 
 
 @dataclass(frozen=True)
-class Rebuild:
+class RebuildPlan:
     """The nodes with the parity of a rank, by stripe. ``others``: (rank, a node with its own part) for the other ranks in that parity."""
 
-    holders: tuple[InboxAddress, ...]
-    others: tuple[tuple[int, InboxAddress], ...]
+    holders: tuple[PeerAddress, ...]
+    others: tuple[tuple[int, PeerAddress], ...]
 
 
-OwnSource = Holder | Rebuild  # where a rank's own part can come from
+LocalStateSource = SnapshotHolder | RebuildPlan  # where a rank's own part can come from
 
 
 @dataclass(frozen=True)
-class Fetch:
+class FetchPlan:
     """A snapshot that a node needs, and where to get the parts that it lacks or finds damaged, best source first."""
 
     rank: int
-    own: tuple[OwnSource, ...]
-    shared: tuple[Holder, ...]
+    own: tuple[LocalStateSource, ...]
+    shared: tuple[SnapshotHolder, ...]
     is_newest: bool = False  # of ``RestoreOrder.newest_step``, instead of the restored step
 
 
 @dataclass(frozen=True)
-class Repair:
+class ShareRepair:
     """The snapshots that ``writer`` must fetch before it writes the checkpoint share of ``node``. They differ if ``node`` is absent."""
 
     node: int
     writer: int
-    fetches: tuple[Fetch, ...]
+    fetches: tuple[FetchPlan, ...]
 
 
 @dataclass(frozen=True)
@@ -138,10 +138,10 @@ class FetchStatus:
 
 
 @dataclass(frozen=True)
-class Member:
+class ParityMember:
     """Another node of a parity group, and its training ranks."""
 
-    port: InboxAddress
+    port: PeerAddress
     ranks: tuple[int, ...]
 
 
@@ -155,10 +155,10 @@ class HeldParity:
 
 
 @dataclass(frozen=True)
-class Link:
+class BrokenLink:
     """The network link to a neighbor, which has not worked for ``silent_s`` seconds."""
 
-    to: InboxAddress
+    to: PeerAddress
     silent_s: float
 
 
@@ -208,7 +208,7 @@ class CopyStatus:
 
     step: int = 0  # from the holder: its newest whole one
     bytes: int = 0  # from the training node: of one step of all ranks
-    to: InboxAddress | None = None  # from the training node: as in the last ``SendCopies``
+    to: PeerAddress | None = None  # from the training node: as in the last ``SendCopies``
     problem: str | None = None
     sender_end: AgentEnd | None = None  # from the holder
 
@@ -241,11 +241,11 @@ class AgentStatus:
     notes_left_out: int = 0  # older ones, which a coordinator has heard before
     jumps: tuple[tuple[int, str], ...] = ()  # resumes at which a curve jumped, as (the generation before, message), oldest first
     rise: LossRise | None = None  # the newest
-    copies: tuple[Copy, ...] = ()  # reported as long as ``holdings``
+    copies: tuple[SnapshotCopy, ...] = ()  # reported as long as ``holdings``
     parity: tuple[HeldParity, ...] = ()  # the same
     sketches: tuple[SketchHeader, ...] = ()  # the same
     copy: CopyStatus = CopyStatus()
-    lineage: Lineage | None = None
+    lineage: SnapshotLineage | None = None
     verdict: MergedVerdict | None = None
     replicas: RankDigests = ()  # read after ``pinned``
     replica_samples: RankDigests = ()  # of ordinary snapshots, once the ranks have stopped
@@ -255,10 +255,10 @@ class AgentStatus:
     problem_kind: FailureClass = FailureClass.UNKNOWN  # who is to blame for ``problem``, as far as one node can tell
     fenced: int = -1  # generations up to this one were stopped and never start again
     lineup: int | None = None  # ``lineup_hash`` of the one by which it has sorted its snapshots; None while ranks run
-    inbox: InboxAddress = field(kw_only=True)  # this agent's port
-    broken_links: tuple[Link, ...] = ()
+    inbox: PeerAddress = field(kw_only=True)  # this agent's port
+    broken_links: tuple[BrokenLink, ...] = ()
     network_s: float = math.inf  # it ends its ranks when a link is silent for this long
-    severed: Link | None = None  # the link for which it ended the ranks of this generation
+    severed: BrokenLink | None = None  # the link for which it ended the ranks of this generation
     addresses: tuple[Identifier, ...] = ()  # from which its ranks may connect to other nodes
     preparing: str = ""  # the long work that it does before it can get ready, or at which ``problem`` arose
     input_changed: bool = False  # ``problem`` is that the job's data is not that of its first start
@@ -288,7 +288,7 @@ class RestoreOrder:
     url: str | None = None  # checkpoint folder, if the source is storage
     world_size: int | None = None  # if another number of ranks saved it
     pending: bool = False
-    newest_step: int | None = None  # see ``RestoreFrom``
+    newest_step: int | None = None  # see ``RestoreConfig``
     held_step: int | None = None  # agents pin its snapshots, which become a checkpoint if the resume differs
     separates_replicas: bool = False  # each rank saves its whole replica from its first snapshot on
 
@@ -309,17 +309,17 @@ class LaunchOrder:
     master_port: int
     agent_store: bool  # an agent serves the store at that port; otherwise rank 0 does
     store_secret: str = field(default="", repr=False)  # signs entries, because users of the job's other nodes can write too
-    neighbors: tuple[InboxAddress, ...] = ()  # of the next and the previous node
+    neighbors: tuple[PeerAddress, ...] = ()  # of the next and the previous node
     peers: tuple[str, ...] = ()  # "host:port" of each rank, if the strategy needs them
     hosts: tuple[str, ...] = ()  # the addresses of the lineup, which alone may connect; empty: as at the agent's last launch
-    parity_group: tuple[Member, ...] = ()  # the other nodes, in the order of the stripes that this one covers
-    parent: InboxAddress | None = None  # in the tree of the rounds
-    children: tuple[InboxAddress, ...] = ()
-    holders: tuple[InboxAddress, ...] = ()  # only for a resize: all nodes, because each keeps a share of the old ranks' state
+    parity_group: tuple[ParityMember, ...] = ()  # the other nodes, in the order of the stripes that this one covers
+    parent: PeerAddress | None = None  # in the tree of the rounds
+    children: tuple[PeerAddress, ...] = ()
+    holders: tuple[PeerAddress, ...] = ()  # only for a resize: all nodes, because each keeps a share of the old ranks' state
     arguments: tuple[str, ...] = ()  # of ``restart.resume``
 
 
-class Unfit(StrEnum):
+class RestoreRejection(StrEnum):
     """Why a checkpoint is not restored, most certain reason first. Only DAMAGED ones have wrong bytes."""
 
     DAMAGED = "damaged"  # an older one is used
@@ -332,7 +332,7 @@ class Unfit(StrEnum):
 class CheckpointProblem:
     """Why a checkpoint cannot be used. ``text`` is for users."""
 
-    why: Unfit
+    why: RestoreRejection
     text: str
 
     def __str__(self) -> str:
@@ -340,7 +340,7 @@ class CheckpointProblem:
 
 
 @dataclass(frozen=True)
-class CheckpointFound:
+class CatalogEntry:
     """A checkpoint in storage. ``problem``: why it cannot be used."""
 
     url: str
@@ -349,7 +349,7 @@ class CheckpointFound:
     finite: bool = True  # False: metrics were NaN or infinite at this step
     manifest: bool = True  # False: left from an interrupted write or removal
     world_size: int | None = None  # of the job that wrote it
-    base: CheckpointFound | None = None  # its base checkpoint, see ``keepstep.snapshot.formats.checkpoint_format``
+    base: CatalogEntry | None = None  # its base checkpoint, see ``keepstep.snapshot.formats.checkpoint_format``
     ruined: bool = False  # see ``CheckpointRecord``
     abandoned: bool = False  # according to a rollback's mark in storage
     attempt: int = field(default=0, compare=False)

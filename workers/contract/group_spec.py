@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import Literal
 
 from keepstep.frameworks.trials import Trial
-from keepstep.protocol.roles import serves
+from keepstep.protocol.roles import is_serving_role
 from workers.contract.machines import order_ring
 from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin, RankReport
 from workers.contract.names import group_key
@@ -193,7 +193,7 @@ class GroupSpec:
     @cached_property
     def world_size(self) -> int:
         """Number of training ranks."""
-        return self.processes - sum(map(serves, self.roles))
+        return self.processes - sum(map(is_serving_role, self.roles))
 
     @property
     def training_nodes(self) -> int:
@@ -221,7 +221,7 @@ class GroupSpec:
 
     def ranks_on(self, index: int) -> tuple[int, ...]:
         """Return the training ranks of a node."""
-        return tuple(rank for rank in self.processes_on(index) if not serves(self.role_of(rank)))
+        return tuple(rank for rank in self.processes_on(index) if not is_serving_role(self.role_of(rank)))
 
     def role_of(self, rank: int) -> str | None:
         return self.roles[rank] if self.roles else None

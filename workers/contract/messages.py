@@ -11,8 +11,8 @@ from typing import Annotated
 
 from keepstep.protocol.protection import FirstUpdate, ProtectionReport
 from keepstep.protocol.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
-from keepstep.protocol.roles import serves
-from keepstep.protocol.sanitizing import Limits, Metric
+from keepstep.protocol.roles import is_serving_role
+from keepstep.protocol.sanitizing import MetricValue, ValueLimits
 from keepstep.protocol.verification import Verification
 from keepstep.reasons import Reason
 from workers.contract.names import short_id
@@ -23,9 +23,9 @@ SCHEMA = 4  # a node of schema 3 would ignore a project's uid, and fail its jobs
 VACATES_SINCE = 3  # older coordinators ignore ``Vacate``
 
 # The server holds each field of a report to its type. ``sanitizing`` has the limits of those that declare none.
-Serial = Annotated[int, Limits(2**63 - 1)]
-ShortText = Annotated[str, Limits(1000)]
-_RECORDS = Limits(1000)
+Serial = Annotated[int, ValueLimits(2**63 - 1)]
+ShortText = Annotated[str, ValueLimits(1000)]
+_RECORDS = ValueLimits(1000)
 
 
 class StaleServer(Exception):
@@ -278,13 +278,13 @@ class RankReport:
 
     @property
     def serves(self) -> bool:
-        return serves(self.role)
+        return is_serving_role(self.role)
 
     @property
     def place(self) -> NodePlace:
         return NodePlace(self.node_index, self.node_id, self.node_name)
 
-    def uncounted(self) -> RankReport:
+    def without_counted_steps(self) -> RankReport:
         """Return the report without counted steps."""
         if not self.counted:
             return self
@@ -327,7 +327,7 @@ class Incident:
     lost_steps: int | None = None
     restored_from: Source = Source.NONE
     # detect, stop, launch, load, restore, first_step
-    phases_ms: Annotated[dict[ShortText, float], Limits(20)] = field(default_factory=dict)
+    phases_ms: Annotated[dict[ShortText, float], ValueLimits(20)] = field(default_factory=dict)
     recovery_seconds: float | None = None  # until the first new step; without reported steps, until the launch
     recovered_at: float | None = None
     number: int = 0  # counts the attempt's restarts of single ranks, from 1; 0: the failure ended the generation
@@ -454,9 +454,11 @@ class GroupReport:
     best_step: int | None = None
     counted_step: int | None = None  # see ``StepProgress``
     longest_pause: float = 0.0  # longest harmless time between two steps, seconds
-    metrics: Annotated[dict[ShortText, Metric], _RECORDS] = field(default_factory=dict)  # newest metrics of the first and the last rank
-    failures: Annotated[tuple[Failure, ...], Limits(10_000)] = ()
-    incidents: Annotated[tuple[Incident, ...], Limits(200)] = ()
+    metrics: Annotated[dict[ShortText, MetricValue], _RECORDS] = field(
+        default_factory=dict
+    )  # newest metrics of the first and the last rank
+    failures: Annotated[tuple[Failure, ...], ValueLimits(10_000)] = ()
+    incidents: Annotated[tuple[Incident, ...], ValueLimits(200)] = ()
     events: Annotated[tuple[GroupEvent, ...], _RECORDS] = ()
     checkpoints: Annotated[tuple[CheckpointRecord, ...], _RECORDS] = ()
     pruned: Annotated[tuple[str, ...], _RECORDS] = ()  # URLs of removed checkpoints
@@ -475,7 +477,7 @@ class GroupReport:
     run_ended: RunEnded | None = None  # the outcome that an earlier attempt left in storage
     protection: ProtectionState | None = None  # None from coordinators of 0.2
     revision: int | None = None  # of its budgets and secrets; None: a coordinator of 0.2, which takes no changes
-    resumes: Annotated[tuple[ResumeResult, ...], Limits(200)] = ()  # of this attempt, oldest first
+    resumes: Annotated[tuple[ResumeResult, ...], ValueLimits(200)] = ()  # of this attempt, oldest first
     first_restore: FirstRestore | None = None
     takeover_generation: int | None = None  # of the saved state that this coordinator began with, if any
     all_ranks_ended: bool = False  # it has ended, and each node has confirmed that no rank is left

@@ -10,28 +10,36 @@ from typing import ClassVar, Generic, TypeVar
 
 from keepstep.protocol.replicas import ArrayDigests
 from keepstep.snapshot.formats.checkpoint_format import FileEntry, NodeShare
-from workers.contract.agent_messages import AgentStatus, CheckpointProblem, Fetch, LaunchOrder, OutputsResult, Repair, RestoreTestResult
+from workers.contract.agent_messages import (
+    AgentStatus,
+    CheckpointProblem,
+    FetchPlan,
+    LaunchOrder,
+    OutputsResult,
+    RestoreTestResult,
+    ShareRepair,
+)
 from workers.contract.execs import ExecOrder
 from workers.contract.messages import NodePlace
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 
-Answer = TypeVar("Answer")
+ResponseT = TypeVar("ResponseT")
 
 
-class AgentOrder(Generic[Answer]):
+class AgentOrder(Generic[ResponseT]):
     """An order, and the type of its answer. ``long``: it takes as long as its data needs, so it has no time limit."""
 
     long: ClassVar[bool] = False
 
 
 @dataclass(frozen=True)
-class Keep(AgentOrder[None]):
+class KeepState(AgentOrder[None]):
     """Only keep the coordinator's state that comes with this order."""
 
 
 @dataclass(frozen=True)
-class Adopt(AgentOrder[AgentStatus]):
+class AdoptActiveNodes(AgentOrder[AgentStatus]):
     """Take the node's place in a new lineup, unless ranks run. ``newcomers``: its nodes that were not in the group's first lineup.
     ``stamp``: of the state that has this lineup."""
 
@@ -85,7 +93,7 @@ class FetchParts(AgentOrder[AgentStatus]):
     """Verify and complete the snapshots for which the node's ranks wait. The result appears in ``fetch`` of the status."""
 
     generation: int
-    fetches: tuple[Fetch, ...]
+    fetches: tuple[FetchPlan, ...]
 
 
 @dataclass(frozen=True)
@@ -95,7 +103,7 @@ class WriteShare(AgentOrder[list[NodeShare]]):
     long = True
     step: int
     generation: int
-    repairs: tuple[Repair, ...] = ()
+    repairs: tuple[ShareRepair, ...] = ()
     is_base: bool = False
 
 
@@ -141,7 +149,7 @@ class ShareFiles(AgentOrder[OutputsResult]):
 
 
 @dataclass(frozen=True)
-class Drill(AgentOrder[tuple[str, AgentStatus]]):
+class InjectFault(AgentOrder[tuple[str, AgentStatus]]):
     """Inject a fault, and answer with what was done. Raises ValueError if the rank is not running."""
 
     fault: str
@@ -166,7 +174,7 @@ class OpenExec(AgentOrder[str]):
 
 
 @dataclass(frozen=True)
-class Close(AgentOrder[list[int]]):
+class CloseAgent(AgentOrder[list[int]]):
     """End everything on the node, and remove its shared memory and temporary files. Answer with the pids that did not end."""
 
     keep_snapshots: bool = False

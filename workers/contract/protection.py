@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import Annotated
 
 from keepstep.protocol.protection import FirstUpdate, ProtectionReport
-from keepstep.protocol.sanitizing import Limits
+from keepstep.protocol.sanitizing import ValueLimits
 
 KEPT_ROLLBACKS = 20
 
@@ -63,7 +63,7 @@ class LaterStage:
 class Rollback:
     """Abandons the states after ``good_step`` that ``generation`` or an earlier one has made. See ``workers.policy.integrity.rollback``."""
 
-    cause: Annotated[str, Limits(100)]
+    cause: Annotated[str, ValueLimits(100)]
     attempt: int
     generation: int
     good_step: int  # once the job has gone back, that of the restored state
@@ -82,8 +82,8 @@ class ProtectionState:
     later_stage: LaterStage | None = None  # until the job reports a new step
     is_unasked: bool = False  # in any generation; see ``RankReport``
     needs_resume_arguments: bool = False  # some training of the job, or of the one that it retries, had no snapshots
-    rollbacks: Annotated[tuple[Rollback, ...], Limits(KEPT_ROLLBACKS)] = ()  # oldest first
-    good_steps: Annotated[tuple[int, ...], Limits(10)] = ()  # the last ones before alarms, for retention
+    rollbacks: Annotated[tuple[Rollback, ...], ValueLimits(KEPT_ROLLBACKS)] = ()  # oldest first
+    good_steps: Annotated[tuple[int, ...], ValueLimits(10)] = ()  # the last ones before alarms, for retention
 
     @property
     def is_known(self) -> bool:

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated
 
-from keepstep.protocol.sanitizing import LATEST_TIME, Limits
+from keepstep.protocol.sanitizing import LATEST_TIME, ValueLimits
 
-Seconds = Annotated[float, Limits(LATEST_TIME)]
+Seconds = Annotated[float, ValueLimits(LATEST_TIME)]
 
 
 class Bucket(StrEnum):

@@ -1,4 +1,6 @@
-"""The coordinator: the Ray actor that leads a group. It observes the agents, lets its ``Shell`` decide, saves the state, then acts.
+"""The coordinator: the Ray actor that leads a group.
+
+It observes the agents, lets its ``CoordinatorCore`` decide, saves the state, then acts.
 
 - Agents save the new state before, or together with, the orders that follow from it.
 - Orders carry the coordinator's term or the server's fencing token. Replaced coordinators and servers are refused.
@@ -18,48 +20,57 @@ from typing import Any
 
 from ray.exceptions import RayActorError, RayTaskError
 
-from keepstep.frameworks.registry import strategy_of
+from keepstep.frameworks.registry import find_strategy
 from keepstep.protocol.report import Source
 from keepstep.reasons import Reason
-from workers.agent.isolation import isolate
+from workers.agent.isolation import isolate_process
 from workers.contract.agent_messages import LaunchOrder, OutputsResult
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec, RestartPolicy, check_schema
 from workers.contract.messages import Grant, GroupReport, Outcome, SaveProgress
 from workers.contract.orders import (
-    Adopt,
+    AdoptActiveNodes,
     AgentOrder,
-    Answer,
-    Close,
-    Drill,
+    CloseAgent,
     FetchParts,
+    InjectFault,
     LaunchRanks,
     OpenExec,
     OpenRendezvous,
     PrepareFiles,
     ReservePorts,
+    ResponseT,
     ShareFiles,
     ShowStacks,
     TakeProfile,
 )
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
-from workers.coordinator.agents import Agents
-from workers.coordinator.arguments import Pickled, joined
+from workers.coordinator.agents import AgentPool
+from workers.coordinator.arguments import PickledArgument, join_arguments
 from workers.coordinator.change_notifier import ChangeNotifier
-from workers.coordinator.checkpoint_listing import Listing
+from workers.coordinator.checkpoint_listing import CatalogReader
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
-from workers.coordinator.decision_loop import FollowsState, Shell
-from workers.coordinator.decision_pacing import Pace
-from workers.coordinator.peer_addresses import wired
+from workers.coordinator.decision_loop import CoordinatorCore, FollowsState
+from workers.coordinator.decision_pacing import DecisionPacer
+from workers.coordinator.peer_addresses import build_launch_orders
 from workers.coordinator.shutdown_watch import POLL_S, ShutdownWatch
-from workers.policy.checkpoints.checkpointing import committing
-from workers.policy.checkpoints.schedule import save_progress
-from workers.policy.membership.active_nodes import node_report
-from workers.policy.model.actions import Action, FetchState, Launch, ReadCatalog, Regroup, Release, StopRanks, StoreOutputs
-from workers.policy.model.checkpoint_actions import Task
-from workers.policy.model.group import REPEAT_S, Group, Stage
-from workers.policy.model.observation import AgentSeen, Note, Observation
+from workers.policy.checkpoints.checkpointing import committing_generation
+from workers.policy.checkpoints.schedule import sum_save_progress
+from workers.policy.membership.active_nodes import build_node_report
+from workers.policy.model.actions import (
+    ChangeActiveNodes,
+    CoordinatorAction,
+    FetchState,
+    LaunchGeneration,
+    ReadCatalog,
+    ReleaseNode,
+    StopRanks,
+    StoreOutputs,
+)
+from workers.policy.model.checkpoint_actions import CheckpointTask
+from workers.policy.model.group import REPEAT_S, CoordinatorState, Group
+from workers.policy.model.observation import AgentEvent, AgentObservation, GroupObservation
 from workers.policy.recovery.script_checkpoints import find_rejected
 from workers.policy.snapshots.restore_plan import plan_fetches
 from workers.system.clock import StallDetector, SteadyClock
@@ -75,24 +86,24 @@ class Coordinator:
     def __init__(self, *pieces: bytes) -> None:
         """``pieces``: (spec, secrets, fencing token of the server), split by ``arguments.cut``. Secrets are never saved."""
         copy_parent_settings()  # or the kernel might kill the coordinator when a rank runs out of memory
-        arguments: tuple[GroupSpec, Secrets, int] = joined(pieces)
+        arguments: tuple[GroupSpec, Secrets, int] = join_arguments(pieces)
         spec, secrets, fence = arguments
         check_schema(spec)
-        self.spec, self._isolation = spec, isolate(spec)
+        self.spec, self._isolation = spec, isolate_process(spec)
         gc.set_threshold(max(gc.get_threshold()[0], 20 * spec.processes))  # or the collector scans all reports again and again
         self.clock = SteadyClock()
-        self.shell = Shell(spec, fence, self.clock.now())
+        self.shell = CoordinatorCore(spec, fence, self.clock.now())
         self._attention = StallDetector(STALL_CHECK_S)
-        self._pace = Pace()
-        self.agents = Agents(spec, secrets, self.clock, self._pace.wake, lambda note: self._notes.append(note))
-        self.listing = Listing(spec, lambda: self.group)
+        self._pace = DecisionPacer()
+        self.agents = AgentPool(spec, secrets, self.clock, self._pace.wake, lambda note: self._notes.append(note))
+        self.listing = CatalogReader(spec, lambda: self.group)
         self._outputs: OutputsResult | None = None
         self._hosts: tuple[str, ...] = ()
         self._trusting: set[str] = set()  # incarnations of the agents that have launched with these hosts
-        self._notes: list[Note] = []
+        self._notes: list[AgentEvent] = []
         self._lapse_s = 0.0  # stalls that no decision has accounted for yet
         self.checkpoints = CheckpointTasks(spec, self.agents.call, self.agents.each, self._save_progress, self.clock.now, self._pace.wake)
-        self._running: dict[Action, asyncio.Task[None]] = {}
+        self._running: dict[CoordinatorAction, asyncio.Task[None]] = {}
         self._shutdowns = ShutdownWatch(self.clock)
         self._notifier = ChangeNotifier()
         self._tasks = [asyncio.create_task(self._lead()), asyncio.create_task(self._stay_attentive())]
@@ -128,7 +139,7 @@ class Coordinator:
             if not self._shutdowns.found:
                 continue
             self._pace.wake()
-            if self.group.stage is Stage.ENDED and await self._shutdowns.confirm_end(self.group, await self.report()):
+            if self.group.stage is CoordinatorState.ENDED and await self._shutdowns.confirm_end(self.group, await self.report()):
                 return
 
     async def _stay_attentive(self) -> None:
@@ -151,26 +162,28 @@ class Coordinator:
         self._notes, self._lapse_s = [], 0.0
         decision, unsaved = self.shell.decide(seen, self.clock.now())
         self.agents.track(self.group)
-        self.checkpoints.committer.spec, self.checkpoints.committer.leading = self.group.spec, committing(self.group)
+        self.checkpoints.committer.spec, self.checkpoints.committer.leading = self.group.spec, committing_generation(self.group)
         self.listing.keep_up()
-        if unsaved and not any(isinstance(a, StopRanks | Launch) and a not in self._running for a in decision.actions):  # these save it
+        if unsaved and not any(
+            isinstance(a, StopRanks | LaunchGeneration) and a not in self._running for a in decision.actions
+        ):  # these save it
             self.agents.save(self.shell.saved(self.clock.now()), self.shell.keepers)
         if self.shell.version != version:
             self._notifier.look(self.group)
-        if self.group.stage is Stage.ENDED and before.stage is not Stage.ENDED:
+        if self.group.stage is CoordinatorState.ENDED and before.stage is not CoordinatorState.ENDED:
             self._tasks.append(asyncio.create_task(self.listing.leave_outcome()))
         for action in decision.actions:
-            if isinstance(action, Task):
+            if isinstance(action, CheckpointTask):
                 self.checkpoints.start(action)
             elif action not in self._running:
                 self._running[action] = asyncio.create_task(self._do(action))
         self._tasks = [t for t in self._tasks if not t.done()]
         return decision.look_again_at
 
-    def _observation(self) -> Observation:
-        members = tuple(self.agents.seen.get(place.index) or AgentSeen(place.index, None) for place in self.group.members)
+    def _observation(self) -> GroupObservation:
+        members = tuple(self.agents.seen.get(place.index) or AgentObservation(place.index, None) for place in self.group.members)
         size = len(self.group.spec.nodes)
-        return Observation(
+        return GroupObservation(
             members[:size],
             self.listing.found,
             self.listing.problem,
@@ -189,7 +202,7 @@ class Coordinator:
 
     def _save_progress(self) -> SaveProgress | None:
         seen = self._observation()
-        return save_progress((*seen.agents, *seen.others))
+        return sum_save_progress((*seen.agents, *seen.others))
 
     # agents
 
@@ -204,14 +217,14 @@ class Coordinator:
 
     # orders
 
-    async def _do(self, action: Action) -> None:
+    async def _do(self, action: CoordinatorAction) -> None:
         try:
             match action:
-                case Regroup():
+                case ChangeActiveNodes():
                     await self._send_with_state(dict.fromkeys(self.shell.recipients(action), self._adoption()))
-                case Release(place):
+                case ReleaseNode(place):
                     await self.agents.release(place)
-                case Launch():
+                case LaunchGeneration():
                     await self._launch(action)
                 case FetchState():
                     await self._fetch(action)
@@ -231,20 +244,20 @@ class Coordinator:
         self._running.pop(action, None)
         self._pace.wake()
 
-    async def _send_with_state(self, orders: Mapping[int, AgentOrder[Answer]]) -> Mapping[int, Answer]:
+    async def _send_with_state(self, orders: Mapping[int, AgentOrder[ResponseT]]) -> Mapping[int, ResponseT]:
         """Send orders that follow from the newest state, so that a successor knows of that state."""
         state = self.shell.saved(self.clock.now())
-        if self.shell.all_keep(orders):
-            return await self.agents.call_each(orders, Pickled(state))
+        if self.shell.carries_state(orders):
+            return await self.agents.call_each(orders, PickledArgument(state))
         await asyncio.wait_for(self.agents.save(state, self.shell.keepers).wait(), SAVE_S)
         return await self.agents.call_each(orders, state.stamp)
 
-    def _adoption(self) -> Adopt:
+    def _adoption(self) -> AdoptActiveNodes:
         spec = self.group.spec
         newcomers = tuple(place for place in spec.nodes if place.index not in self.spec.positions)
-        return Adopt((self.shell.term, self.shell.sequence), spec.lineup, newcomers, spec.owns_folder)
+        return AdoptActiveNodes((self.shell.term, self.shell.sequence), spec.lineup, newcomers, spec.owns_folder)
 
-    async def _launch(self, action: Launch) -> None:
+    async def _launch(self, action: LaunchGeneration) -> None:
         spec = self.group.spec
         hosts = tuple(sorted({address for a in self._observation().agents if a.status for address in a.status.addresses}))
         has_state = action.restore.source != Source.NONE
@@ -257,14 +270,14 @@ class Coordinator:
         if arguments is None:
             return
         peers: tuple[str, ...] = ()
-        if strategy_of(spec.framework, spec.strategy).peer_variables:
+        if find_strategy(spec.framework, spec.strategy).peer_variables:
             by_node = await asyncio.gather(*(self.agents.call_one(index, ReservePorts(action.generation)) for index in spec.lineup))
             peers = tuple(peer for node in by_node for peer in node)
         if self.group.spec != spec:
             return
         order = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous)
         inboxes = [a.status.inbox for a in self._observation().agents if a.status]
-        orders = wired(replace(order, peers=peers, arguments=arguments), spec, inboxes)
+        orders = build_launch_orders(replace(order, peers=peers, arguments=arguments), spec, inboxes)
         await self._send_launches(dict(zip(spec.lineup, orders, strict=True)), hosts)
 
     async def _send_launches(self, orders: Mapping[int, LaunchOrder], hosts: tuple[str, ...]) -> None:
@@ -330,7 +343,7 @@ class Coordinator:
         if fault == "corrupt_checkpoint":
             return await self.checkpoints.corrupt_newest(self.group.stored.damaged)
         try:
-            index, (message, status) = await self._ask_agent_of(rank, Drill(fault, rank))
+            index, (message, status) = await self._ask_agent_of(rank, InjectFault(fault, rank))
         except RayActorError:
             if fault != "agent":
                 raise ValueError(f"rank {rank} is not running; try again when the job trains") from None
@@ -363,7 +376,7 @@ class Coordinator:
         """Like ``open_exec``. Groups of 0.2 would ignore ``by_admin``, and the server knows them by the lack of this method."""
         return await self.open_exec(order)
 
-    async def _ask_agent_of(self, rank: int, order: AgentOrder[Answer]) -> tuple[int, Answer]:
+    async def _ask_agent_of(self, rank: int, order: AgentOrder[ResponseT]) -> tuple[int, ResponseT]:
         """Return the index of the rank's node and its agent's answer. Raises ValueError."""
         spec = self.group.spec
         if rank >= spec.processes:
@@ -382,7 +395,7 @@ class Coordinator:
         """End all agents with their processes, and free their memory. Return whether all succeeded. The caller removes this actor."""
         self._follow_server(fence)
         self.agents.closed = True
-        left, is_freed = await asyncio.gather(self.agents.call(Close(keep_snapshots), everyone=True), self.agents.release_holders())
+        left, is_freed = await asyncio.gather(self.agents.call(CloseAgent(keep_snapshots), everyone=True), self.agents.release_holders())
         await self.agents.leave()
         needs_root = self.spec.unix_user is not None  # to remove its cgroups
-        return left.keys() >= node_report(self.group).held and not any(left.values()) and is_freed and not needs_root
+        return left.keys() >= build_node_report(self.group).held and not any(left.values()) and is_freed and not needs_root

@@ -15,21 +15,21 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
 from workers.agent.actor import Agent
-from workers.agent.address import NodeGone, address_of
+from workers.agent.address import NodeGone, find_node_address
 from workers.agent.copy_holder import CopyHolder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.names import agent_name, reservation_name
 from workers.contract.secrets import Secrets
-from workers.coordinator.arguments import Pickled
+from workers.coordinator.arguments import PickledArgument
 from workers.system.node_tasks import find_successors, make_remote, start_on_node
-from workers.system.processes import sweep
+from workers.system.processes import clean_up_group
 
 SWEEP_S = 60.0
 LISTED_S = 1.0  # agents that are made within this time share one list of Ray's nodes
 
 
-def reserve(spec: GroupSpec, place: NodePlace) -> None:
+def reserve_node(spec: GroupSpec, place: NodePlace) -> None:
     """Reserve a node's share of the resources, unless that has been done."""
     if _reservation(spec.key, place) is None:
         bundle: dict[str, float] = {"CPU": spec.resources.cpus_per_node, "memory": int(spec.resources.memory_gb * 2**30)}
@@ -39,17 +39,17 @@ def reserve(spec: GroupSpec, place: NodePlace) -> None:
         ray.util.placement_group([bundle], name=name, lifetime="detached", bundle_label_selector=[{"ray.io/node-id": place.node_id}])
 
 
-def reserved(key: str) -> list[NodePlace]:
+def list_reserved_nodes(key: str) -> list[NodePlace]:
     """Return the nodes on which a group has a reservation."""
     pattern = re.compile(rf"{re.escape(key)}\.node\.(\d+)\.(\w+)")
     names = [group["name"] for group in ray.util.placement_group_table().values() if group["state"] != "REMOVED"]
     return [NodePlace(int(match[1]), match[2]) for name in names if (match := pattern.fullmatch(name))]
 
 
-def make_agent(pickled: Pickled[GroupSpec], place: NodePlace, secrets: Secrets) -> Any:
+def make_agent(pickled: PickledArgument[GroupSpec], place: NodePlace, secrets: Secrets) -> Any:
     """Return the agent of a node. Create it if it does not exist. Raises NodeGone."""
     spec = pickled.value
-    address, reservation = address_of(place.node_id, LISTED_S), _reservation(spec.key, place)
+    address, reservation = find_node_address(place.node_id, LISTED_S), _reservation(spec.key, place)
     if reservation is None:
         raise NodeGone(f"node {place.label} was released")
     options: dict[str, Any] = {
@@ -66,7 +66,7 @@ def make_agent(pickled: Pickled[GroupSpec], place: NodePlace, secrets: Secrets) 
     return make_remote(Agent).options(**options).remote(pickled, place, address, adopts=True, secrets=secrets, owner=owner)
 
 
-def make_holder(pickled: Pickled[GroupSpec], place: NodePlace) -> Any:
+def make_holder(pickled: PickledArgument[GroupSpec], place: NodePlace) -> Any:
     """Return the agent of a copy holder. Create it if it does not exist. Raises NodeGone."""
     options: dict[str, Any] = {
         "name": agent_name(pickled.value.key, place.index),
@@ -76,7 +76,7 @@ def make_holder(pickled: Pickled[GroupSpec], place: NodePlace) -> Any:
         "max_restarts": 0,
         "scheduling_strategy": NodeAffinitySchedulingStrategy(place.node_id, soft=False),
     }
-    address, owner = address_of(place.node_id, LISTED_S), ray.get_runtime_context().namespace
+    address, owner = find_node_address(place.node_id, LISTED_S), ray.get_runtime_context().namespace
     return make_remote(CopyHolder).options(**options).remote(pickled, place, address, owner)
 
 
@@ -92,18 +92,18 @@ def kill_holder(key: str, place: NodePlace) -> None:
         ray.kill(ray.get_actor(agent_name(key, place.index)))
 
 
-def release(key: str, place: NodePlace) -> None:
+def release_node(key: str, place: NodePlace) -> None:
     """Remove a node's reservation. Ray ends its agent with it."""
     if (reservation := _reservation(key, place)) is not None:
         ray.util.remove_placement_group(reservation)
 
 
-def sweep_machine(key: str, place: NodePlace) -> bool:
+def clean_up_machine(key: str, place: NodePlace) -> bool:
     """Remove a node's processes and files without its agent, also after its machine has joined again with a new id.
 
     Returns False if the machine is not in the cluster. Raises Ray's errors."""
     successors = find_successors(ray.nodes(), place.node_id)
-    ray.get([start_on_node(node_id, sweep, f"{key}.{place.index}") for node_id in successors], timeout=SWEEP_S)
+    ray.get([start_on_node(node_id, clean_up_group, f"{key}.{place.index}") for node_id in successors], timeout=SWEEP_S)
     return bool(successors)
 
 

@@ -15,30 +15,38 @@ from typing import Any
 from ray.exceptions import ActorDiedError, OutOfMemoryError, RayActorError, RayTaskError
 
 from keepstep.reasons import EventReason
-from workers.agent.address import NodeGone, address_of
+from workers.agent.address import NodeGone, find_node_address
 from workers.agent.leader import StaleLeader
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.orders import (
     AgentOrder,
-    Answer,
-    Close,
-    Keep,
+    CloseAgent,
+    KeepState,
+    ResponseT,
 )
 from workers.contract.secrets import Secrets
-from workers.coordinator.agent_actors import find_holders, kill_holder, make_agent, make_holder, release, reserved, sweep_machine
-from workers.coordinator.arguments import Pickled
-from workers.coordinator.clock_offsets import Offset, on_our_clock
-from workers.coordinator.decision_loop import FIND_S, patience
+from workers.coordinator.agent_actors import (
+    clean_up_machine,
+    find_holders,
+    kill_holder,
+    list_reserved_nodes,
+    make_agent,
+    make_holder,
+    release_node,
+)
+from workers.coordinator.arguments import PickledArgument
+from workers.coordinator.clock_offsets import ClockOffset, shift_to_local_clock
+from workers.coordinator.decision_loop import FIND_S, takeover_timeout_s
 from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.membership.lost_nodes import RANKS_END_S
 from workers.policy.model.group import Group
-from workers.policy.model.observation import AgentSeen, Note
-from workers.policy.model.saved_group import Found, SavedGroup, Stamp
-from workers.system.background import in_thread
+from workers.policy.model.observation import AgentEvent, AgentObservation
+from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
+from workers.system.background import run_in_thread
 from workers.system.clock import SteadyClock
-from workers.system.processes import is_only_machine, sweep
+from workers.system.processes import clean_up_group, is_only_machine
 
 _log = logging.getLogger(__name__)
 
@@ -50,10 +58,10 @@ CLOSE_S = 15.0  # for the agent of a retired node to clean up
 HOLDER_S = 0.5  # the same for a copy holder; then it is killed, and its node is swept
 RETURN_CHECK_S = 15.0  # between checks whether a lost machine is back
 
-State = Pickled[SavedGroup] | Stamp | None  # what an order carries
+StatePayload = PickledArgument[SavedGroup] | StateStamp | None  # what an order carries
 
 
-class Agents:
+class AgentPool:
     """All agents of a group. Calls ``changed(urgent)`` on news and ``say(note)`` for events."""
 
     def __init__(
@@ -62,20 +70,20 @@ class Agents:
         secrets: Secrets,
         clock: SteadyClock,
         changed: Callable[[bool], None],
-        say: Callable[[Note], None],
+        say: Callable[[AgentEvent], None],
     ) -> None:
         self.term = 0
         self._key = spec.key
         self.closed = False
-        self.seen: dict[int, AgentSeen] = {}
-        self._spec, self.secrets, self._clock, self._changed, self._say = Pickled(spec), secrets, clock, changed, say
+        self.seen: dict[int, AgentObservation] = {}
+        self._spec, self.secrets, self._clock, self._changed, self._say = PickledArgument(spec), secrets, clock, changed, say
         self.released: set[int] = set()
         self._places: dict[int, NodePlace] = {}
         self._agents: dict[int, Any] = {}
         self._watchers: dict[int, asyncio.Task[None]] = {}  # one for each member
         self._saves: list[asyncio.Task[None]] = []
         self._sweepers: list[asyncio.Task[None]] = []
-        self._offsets: dict[int, Offset] = {}  # clock offsets of the nodes
+        self._offsets: dict[int, ClockOffset] = {}  # clock offsets of the nodes
         self._holders: set[int] = set()  # indexes of all copy holders so far
         self._stand_ins: list[int] = []  # the one that hands over its copy
         self._add(spec.nodes)
@@ -87,22 +95,22 @@ class Agents:
     def _add(self, places: Iterable[NodePlace]) -> None:
         for place in places:
             if place.index not in self._places:
-                self._places[place.index], self.seen[place.index] = place, AgentSeen(place.index, None, self._clock.now())
+                self._places[place.index], self.seen[place.index] = place, AgentObservation(place.index, None, self._clock.now())
 
     # taking over
 
-    async def find(self, ending: Callable[[], bool]) -> dict[int, Found]:
+    async def find(self, ending: Callable[[], bool]) -> dict[int, FollowResponse]:
         """Find or create the agents. Return the answers that arrived in time, by node. ``ending``: whether the group was asked to end."""
-        answers: dict[int, Found] = {}
+        answers: dict[int, FollowResponse] = {}
         started = time.monotonic()
-        self._add(await asyncio.to_thread(reserved, self._key))
+        self._add(await asyncio.to_thread(list_reserved_nodes, self._key))
         missing = list(self.seen)
         limit = FIND_S
         while missing and not self.closed and time.monotonic() - started < limit:
             found = await asyncio.gather(*(self._find_agent(i) for i in missing))
             answers |= {index: answer for index, answer in zip(missing, found, strict=True) if answer is not None}
             missing = [i for i in missing if i not in answers and not self.seen[i].node_lost]
-            limit = patience(answers.values(), missing, ending())
+            limit = takeover_timeout_s(answers.values(), missing, ending())
             if missing:
                 for index in answers:  # or they would end themselves while we wait for the others
                     self._agents[index].follow.remote(0)
@@ -110,7 +118,7 @@ class Agents:
         has_lost_state = len(answers) < len(self.seen) and not any(found.state for found in answers.values())
         return answers | await self._find_holders() if has_lost_state else answers
 
-    async def _find_holders(self) -> dict[int, Found]:
+    async def _find_holders(self) -> dict[int, FollowResponse]:
         """Ask the copy holder for the saved state, which is the only record of its place."""
         try:
             agents = await asyncio.to_thread(find_holders, self._key, set(self.seen))
@@ -118,7 +126,7 @@ class Agents:
             _log.warning("the copy holders cannot be listed: %s", error)
             return {}
         calls = (asyncio.wait_for(agent.follow.remote(0), FIND_S) for agent in agents)
-        answers: dict[int, Found] = {}
+        answers: dict[int, FollowResponse] = {}
         for agent, found in zip(agents, await asyncio.gather(*calls, return_exceptions=True), strict=True):
             if isinstance(found, BaseException):
                 _log.warning("a copy holder does not respond: %s", found)
@@ -127,11 +135,11 @@ class Agents:
                 self._agents[place.index], answers[place.index] = agent, found
         return answers
 
-    async def _find_agent(self, index: int) -> Found | None:
+    async def _find_agent(self, index: int) -> FollowResponse | None:
         """Return the agent's answer; None if it does not respond yet or its node is lost."""
         try:
             self._agents[index] = await asyncio.to_thread(self._make, index)
-            answer: Found = await asyncio.wait_for(self._agents[index].follow.remote(0), FOLLOW_S)
+            answer: FollowResponse = await asyncio.wait_for(self._agents[index].follow.remote(0), FOLLOW_S)
             return answer
         except NodeGone:
             await self._lost(index)
@@ -140,7 +148,7 @@ class Agents:
             _log.warning("agent %s does not respond yet: %s", index, error)
             return None
 
-    async def lead(self, term: int, answers: Mapping[int, Found]) -> None:
+    async def lead(self, term: int, answers: Mapping[int, FollowResponse]) -> None:
         """Make the agents follow ``term`` from now on."""
         self.term = term
         for index, found in answers.items():
@@ -152,7 +160,7 @@ class Agents:
     def track(self, group: Group) -> None:
         """Watch exactly the members of the group, and create agents on new ones."""
         if group.spec is not self._spec.value:
-            self._spec = Pickled(group.spec)
+            self._spec = PickledArgument(group.spec)
         self._add(group.members)
         self._holders |= group.roster.copy.indexes
         self._stand_ins = [place.index for place in group.roster.leaving if place.index in self._holders]
@@ -212,7 +220,9 @@ class Agents:
             found = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
             if had_one:
                 self._say(
-                    Note(EventReason.COMPONENT_RESTARTED, f"node {self._places[index].label} has a new agent; its launcher is warming up")
+                    AgentEvent(
+                        EventReason.COMPONENT_RESTARTED, f"node {self._places[index].label} has a new agent; its launcher is warming up"
+                    )
                 )
             self.heard(index, found.status)
         except NodeGone:
@@ -226,7 +236,7 @@ class Agents:
         """Ask Ray whether the node of a silent agent is still alive."""
         alive = False
         try:
-            await in_thread(address_of, self._places[index].node_id, limit_s=RAY_TIMEOUT_S)
+            await run_in_thread(find_node_address, self._places[index].node_id, limit_s=RAY_TIMEOUT_S)
             alive = True
         except NodeGone:
             await self._lost(index)
@@ -238,7 +248,7 @@ class Agents:
     async def _lost(self, index: int) -> None:
         if not self.seen[index].node_lost:
             # If all nodes are on this machine, we can end the ranks ourselves.
-            ended = is_only_machine() and not await asyncio.to_thread(sweep, f"{self._key}.{index}", keep_snapshots=True)
+            ended = is_only_machine() and not await asyncio.to_thread(clean_up_group, f"{self._key}.{index}", keep_snapshots=True)
             self.seen[index] = replace(self.seen[index], node_lost=True, ranks_ended_by=self._clock.now() + (0.0 if ended else RANKS_END_S))
             self._changed(True)
 
@@ -251,14 +261,14 @@ class Agents:
             return
         old = known.notes_left_out + len(known.notes) if known is not None and same else 0
         for rank, reason, text in status.notes[max(0, old - status.notes_left_out) :]:
-            self._say(Note(reason, text, rank, again=not old))
+            self._say(AgentEvent(reason, text, rank, again=not old))
         for generation, text in status.jumps[len(known.jumps) if known is not None and same else 0 :]:
-            self._say(Note(EventReason.CURVE_JUMPED, text, again=True, generation=generation))
+            self._say(AgentEvent(EventReason.CURVE_JUMPED, text, again=True, generation=generation))
         now = self._clock.now()
-        offset = self._offsets.setdefault(index, Offset())
+        offset = self._offsets.setdefault(index, ClockOffset())
         offset.heard(status, now)
         routine = known is not None and same and known.version == status.version and self.seen[index].missing_since is None
-        self.seen[index] = AgentSeen(index, on_our_clock(status, offset.seconds), heard_at=now)
+        self.seen[index] = AgentObservation(index, shift_to_local_clock(status, offset.seconds), heard_at=now)
         self._changed(not routine)
 
     def _missed(self, index: int, died: bool) -> None:
@@ -274,31 +284,31 @@ class Agents:
 
     # orders
 
-    async def call_one(self, index: int, order: AgentOrder[Answer], state: State = None) -> Answer:
+    async def call_one(self, index: int, order: AgentOrder[ResponseT], state: StatePayload = None) -> ResponseT:
         """Send an order to one agent and return its answer. Raises Ray's errors and TimeoutError."""
-        return await self._send(index, Pickled(order), state)
+        return await self._send(index, PickledArgument(order), state)
 
-    async def _send(self, index: int, order: Pickled[AgentOrder[Answer]], state: State) -> Answer:
+    async def _send(self, index: int, order: PickledArgument[AgentOrder[ResponseT]], state: StatePayload) -> ResponseT:
         agent = self._agents[index]
-        answer: Answer = await asyncio.wait_for(agent.apply.remote(self.term, order, state), None if order.value.long else ORDER_S)
+        answer: ResponseT = await asyncio.wait_for(agent.apply.remote(self.term, order, state), None if order.value.long else ORDER_S)
         if isinstance(answer, AgentStatus) and self._agents[index] is agent:
             self.heard(index, answer)
         return answer
 
-    async def call(self, order: AgentOrder[Answer], everyone: bool = False, without: Collection[int] = ()) -> Mapping[int, Answer]:
+    async def call(self, order: AgentOrder[ResponseT], everyone: bool = False, without: Collection[int] = ()) -> Mapping[int, ResponseT]:
         """Send an order to the lineup, or to all agents but copy holders. One stands in for an absent lineup. See ``call_each``."""
         if everyone:
             return await self.call_each({index: order for index in self._agents if index not in self._holders})
         nodes = [index for index in self._spec.value.lineup if index not in without]
         return await self.call_each(dict.fromkeys(nodes or self._stand_ins, order))
 
-    async def call_each(self, orders: Mapping[int, AgentOrder[Answer]], state: State = None) -> Mapping[int, Answer]:
+    async def call_each(self, orders: Mapping[int, AgentOrder[ResponseT]], state: StatePayload = None) -> Mapping[int, ResponseT]:
         """Send each node that has an agent its order, and return the answers by node. Raises the first error after all answered."""
         indexes = [index for index in orders if index in self._agents]
         distinct = {id(order): order for order in orders.values()}
-        pickled = {key: Pickled(order) for key, order in distinct.items()}
+        pickled = {key: PickledArgument(order) for key, order in distinct.items()}
         answers = await asyncio.gather(*(self._send(i, pickled[id(orders[i])], state) for i in indexes), return_exceptions=True)
-        by_node: dict[int, Answer] = {}
+        by_node: dict[int, ResponseT] = {}
         for index, answer in zip(indexes, answers, strict=True):
             if isinstance(answer, BaseException):
                 raise answer
@@ -311,11 +321,11 @@ class Agents:
 
     def save(self, state: SavedGroup, keepers: Iterable[int]) -> asyncio.Event:
         """Send a state to its keepers. The event is set once one of them has it."""
-        pickled, accepted = Pickled(state), asyncio.Event()
+        pickled, accepted = PickledArgument(state), asyncio.Event()
 
         async def send(index: int) -> None:
             with contextlib.suppress(Exception):
-                await self.call_one(index, Keep(), pickled)
+                await self.call_one(index, KeepState(), pickled)
                 accepted.set()
 
         self._saves = [task for task in self._saves if not task.done()] + [asyncio.create_task(send(index)) for index in keepers]
@@ -327,11 +337,11 @@ class Agents:
         """Clean up a retired node and free its resources. Raises an error while it is cut off, so that it is not granted again yet."""
         is_holder = place.index in self._holders
         try:
-            await asyncio.wait_for(self.call_one(place.index, Close()), HOLDER_S if is_holder else CLOSE_S)
+            await asyncio.wait_for(self.call_one(place.index, CloseAgent()), HOLDER_S if is_holder else CLOSE_S)
             clean = True
         except Exception:
             clean = False
-        await asyncio.to_thread(kill_holder if is_holder else release, self._key, place)
+        await asyncio.to_thread(kill_holder if is_holder else release_node, self._key, place)
         self._agents.pop(place.index, None)
         if not clean and not await self._sweep(place):
             self._sweepers.append(asyncio.create_task(self._sweep_when_back(place)))
@@ -347,9 +357,9 @@ class Agents:
     async def _sweep(self, place: NodePlace) -> bool:
         """Clean up a node without its agent. Return False if its machine is gone."""
         if is_only_machine():
-            await asyncio.to_thread(sweep, f"{self._key}.{place.index}")
+            await asyncio.to_thread(clean_up_group, f"{self._key}.{place.index}")
             return True
-        return await in_thread(sweep_machine, self._key, place)
+        return await run_in_thread(clean_up_machine, self._key, place)
 
     async def _sweep_when_back(self, place: NodePlace) -> None:
         """Orphan cleanup skips running groups, so the machine's snapshots would fill its memory until the job ends."""

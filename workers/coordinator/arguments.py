@@ -1,7 +1,7 @@
 """Prepares the arguments of calls to actors.
 
-``cut`` splits them into small pieces, because Ray moves arguments above 100 KiB to its object store. They may be lost from there
-before Ray restarts the actor.
+``split_arguments`` splits them into small pieces, because Ray moves arguments above 100 KiB to its object store. They may be lost from
+there before Ray restarts the actor.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ PIECE = 64 * 1024
 T = TypeVar("T")
 
 
-def cut(*arguments: object) -> list[bytes]:
+def split_arguments(*arguments: object) -> list[bytes]:
     whole = pickle.dumps(arguments)
     return [whole[at : at + PIECE] for at in range(0, len(whole), PIECE)]
 
 
-def joined(pieces: Sequence[bytes]) -> Any:
-    """Return the arguments of ``cut`` as a tuple."""
+def join_arguments(pieces: Sequence[bytes]) -> Any:
+    """Return the arguments of ``split_arguments`` as a tuple."""
     return pickle.loads(b"".join(pieces))
 
 
-class Pickled(Generic[T]):
+class PickledArgument(Generic[T]):
     """An argument that is pickled once for many calls. The actor gets the value itself."""
 
     def __init__(self, value: T) -> None:

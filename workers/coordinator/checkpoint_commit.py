@@ -17,38 +17,38 @@ from ray.exceptions import RayActorError
 
 from keepstep.snapshot.formats.checkpoint_format import NodeShare
 from keepstep.state.tree import StateError
-from workers.checkpoint.catalog import committed, discard
+from workers.checkpoint.catalog import discard_failed_write, find_committed_checkpoint
 from workers.checkpoint.pinned_snapshots import UnusableSnapshot
-from workers.checkpoint.writer import Abandoned, commit
+from workers.checkpoint.writer import WriteAbandonedError, commit_checkpoint
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord, SaveProgress
 from workers.contract.orders import (
     AbandonShare,
     AgentOrder,
-    Answer,
+    ResponseT,
     WriteShare,
 )
-from workers.policy.model.checkpoint_actions import Failed, Result, SaveCheckpoint, Saved
+from workers.policy.model.checkpoint_actions import CheckpointSaved, SaveCheckpoint, TaskFailed, TaskResult
 from workers.storage.folders import StorageFull, local_path
-from workers.storage.owner import FolderOwner, NotMounted, claim, require_mounted
-from workers.system.background import Calls
+from workers.storage.owner import FolderOwner, NotMounted, claim_ownership, require_mounted
+from workers.system.background import BoundedExecutor
 
 STALL_S = 60.0  # storage that accepts no data for this long hangs
 PROGRESS_CHECK_S = 0.5  # interval of progress checks
 ABANDON_S, DISCARD_S = 5.0, 10.0
 
 
-class CallAll(Protocol):
+class OrderBroadcaster(Protocol):
     """Sends an order to the agents of the lineup, and returns their answers by node."""
 
-    def __call__(self, order: AgentOrder[Answer], /, *, without: Collection[int] = ()) -> Awaitable[Mapping[int, Answer]]: ...
+    def __call__(self, order: AgentOrder[ResponseT], /, *, without: Collection[int] = ()) -> Awaitable[Mapping[int, ResponseT]]: ...
 
 
-class _AgentSilent(Exception):
+class _AgentSilentError(Exception):
     """A write has stalled because of an agent, not because of storage."""
 
 
-class _Commit:
+class _PendingCommit:
     """A commit that may still finish after it was abandoned."""
 
     def __init__(self, leads: Callable[[], bool]) -> None:
@@ -57,43 +57,43 @@ class _Commit:
         self.record: CheckpointRecord | None = None
 
     def run(self, *whole: Any) -> CheckpointRecord:
-        self.record = commit(*whole, wanted=lambda: self._leads() and not self.given_up)
+        self.record = commit_checkpoint(*whole, wanted=lambda: self._leads() and not self.given_up)
         return self.record
 
 
 @dataclass
-class Committer:
+class CheckpointCommitter:
     """``progress`` returns that of the writes of all agents."""
 
     spec: GroupSpec
-    call: CallAll
+    call: OrderBroadcaster
     progress: Callable[[], SaveProgress | None]
-    report: Callable[[Result], None]
+    report: Callable[[TaskResult], None]
     now: Callable[[], float]
-    calls: Calls = field(default_factory=Calls)  # to storage
+    calls: BoundedExecutor = field(default_factory=BoundedExecutor)  # to storage
     leading: int | None = None  # the generation that may commit
     _tidying: asyncio.Task[None] | None = None  # after the newest abandoned write
 
     async def save(self, task: SaveCheckpoint) -> None:
         """Save a checkpoint and report the result. Report a second one if storage commits it after the timeout."""
         started, spec, step, generation = self.now(), self.spec, task.step, task.generation
-        commit = _Commit(lambda: self.leading == generation)
+        commit = _PendingCommit(lambda: self.leading == generation)
         try:
             if self._tidying is not None:  # it may remove the folder that this save writes
                 await asyncio.wait_for(asyncio.shield(self._tidying), STALL_S)
             await asyncio.wait_for(self.calls.settled(), STALL_S)
             await self.require_mounted()
-            await self.calls.make(claim, spec.storage_url, FolderOwner(spec.job_id, spec.attempt, generation), limit_s=STALL_S)
+            await self.calls.make(claim_ownership, spec.storage_url, FolderOwner(spec.job_id, spec.attempt, generation), limit_s=STALL_S)
             # The previous coordinator may have committed it without reporting it.
             record = await self.calls.make(
-                committed, spec.storage_url, spec.job_id, step, spec.attempt, generation, task.is_base, limit_s=STALL_S
+                find_committed_checkpoint, spec.storage_url, spec.job_id, step, spec.attempt, generation, task.is_base, limit_s=STALL_S
             )
             if record is None:
                 shares = await self._shares(task)
                 await self.require_mounted()
                 whole = (spec.storage_url, spec.job_id, spec.attempt, generation, step, spec.world_size, shares, started, self.now())
                 record = await self.calls.make(commit.run, *whole, task.is_base, limit_s=STALL_S)
-            self.report(Saved(record))
+            self.report(CheckpointSaved(record))
         except Exception as error:
             commit.given_up = True
             self.report(self._failure(task, getattr(error, "cause", None) or error))
@@ -105,32 +105,32 @@ class Committer:
         """Raises NotMounted, OSError."""
         await self.calls.make(require_mounted, self.spec.storage_url, self.spec.owns_folder, limit_s=STALL_S)
 
-    def _failure(self, task: SaveCheckpoint, error: BaseException) -> Failed:
+    def _failure(self, task: SaveCheckpoint, error: BaseException) -> TaskFailed:
         if isinstance(error, TimeoutError):
-            return Failed(task, str(error) or self._hung(), storage_away=True)
+            return TaskFailed(task, str(error) or self._hung(), storage_away=True)
         if isinstance(error, UnusableSnapshot):
-            return Failed(task, str(error), unusable=True)
-        if isinstance(error, RayActorError | _AgentSilent):
-            what = "stopped responding" if isinstance(error, _AgentSilent) else "died"
-            return Failed(task, f"KeepStep's agent on a node {what} during the write", agent_died=True)
+            return TaskFailed(task, str(error), unusable=True)
+        if isinstance(error, RayActorError | _AgentSilentError):
+            what = "stopped responding" if isinstance(error, _AgentSilentError) else "died"
+            return TaskFailed(task, f"KeepStep's agent on a node {what} during the write", agent_died=True)
         url = self.spec.storage_url
-        return Failed(
+        return TaskFailed(
             task,
             _failure_text(error, url),
-            unwanted=isinstance(error, Abandoned),
+            unwanted=isinstance(error, WriteAbandonedError),
             is_full=isinstance(error, StorageFull),
             storage_away=_is_from_storage(error, url),
         )
 
-    async def _tidy(self, task: SaveCheckpoint, given_up: _Commit) -> None:
+    async def _tidy(self, task: SaveCheckpoint, given_up: _PendingCommit) -> None:
         """Remove the files of an abandoned write once no thread uses them."""
         await self.calls.settled()
         if given_up.record is not None:
-            self.report(Saved(given_up.record, late=True))
+            self.report(CheckpointSaved(given_up.record, late=True))
             return
         with contextlib.suppress(Exception):
             await self.calls.make(
-                discard, self.spec.storage_url, task.step, self.spec.attempt, task.generation, task.is_base, limit_s=STALL_S
+                discard_failed_write, self.spec.storage_url, task.step, self.spec.attempt, task.generation, task.is_base, limit_s=STALL_S
             )
 
     async def _shares(self, task: SaveCheckpoint) -> list[NodeShare]:
@@ -142,12 +142,12 @@ class Committer:
             progress = self.progress()
             if self.leading != task.generation:
                 await self._abandon(task, work)
-                raise Abandoned(f"generation {task.generation} ended before the commit")
+                raise WriteAbandonedError(f"generation {task.generation} ended before the commit")
             if progress != last:
                 last, moved_at = progress, time.monotonic()
             elif not work.done() and time.monotonic() - moved_at > STALL_S:
                 if not await self._abandon(task, work):
-                    raise _AgentSilent
+                    raise _AgentSilentError
                 written = f" ({last.bytes} of {last.total_bytes} bytes were written)" if last is not None else ""
                 raise TimeoutError(self._hung() + written)
         return [share for shares in work.result().values() for share in shares]

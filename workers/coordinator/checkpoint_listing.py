@@ -13,47 +13,47 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from keepstep.reasons import Reason
-from keepstep.snapshot.formats.checkpoint_format import age_key, parse_name
+from keepstep.snapshot.formats.checkpoint_format import age_key, parse_folder_name
 from keepstep.state.tree import StateError
 from workers.checkpoint.catalog import (
     CheckpointRef,
-    catalog,
-    ever_committed,
+    find_imported_checkpoint,
     first_after_rollbacks,
     generation_in_storage,
-    imported,
+    has_ever_committed,
+    list_checkpoints,
     mark_abandoned,
-    sweep,
+    remove_uncommitted,
 )
 from workers.checkpoint.verification_files import find_base, mark_kept, remove_bases
-from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
+from workers.contract.agent_messages import CatalogEntry, CheckpointProblem, RestoreRejection
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import LastStep, Origin, RunEnded
 from workers.contract.protection import ProtectionState, Rollback
-from workers.metrics.history import History
-from workers.policy.accounting import timesheet
+from workers.metrics.history import SegmentStore
+from workers.policy.accounting import build_timesheet
 from workers.policy.diagnosis.incidents import needs_last_step
-from workers.policy.model.group import Group, Stage
+from workers.policy.model.group import CoordinatorState, Group
 from workers.storage.folders import local_path
 from workers.storage.outcome import FINAL_OUTCOMES, read_outcome, write_outcome
-from workers.storage.owner import Fenced, FolderOwner, claim, require_mounted
+from workers.storage.owner import Fenced, FolderOwner, claim_ownership, require_mounted
 from workers.storage.refusal import explain_refusal
-from workers.system.background import in_thread, start_thread
+from workers.system.background import run_in_thread, start_thread
 from workers.system.private_files import explain_planted
 
 _log = logging.getLogger(__name__)
 READ_S = 30.0  # list again after this long without an answer
-USED_IN = frozenset({Stage.LOCATING, Stage.STAGING})
+USED_IN = frozenset({CoordinatorState.LOCATING, CoordinatorState.STAGING})
 
 
 @dataclass
-class Listing:
+class CatalogReader:
     """``found``: None until storage was read in this recovery; ``refused``: why this attempt may not use the folder; ``run_ended``: the
     outcome of an earlier attempt."""
 
     spec: GroupSpec
     group: Callable[[], Group]
-    found: tuple[CheckpointFound, ...] | None = None
+    found: tuple[CatalogEntry, ...] | None = None
     problem: str | None = None
     past_generation: int = -1
     after_rollbacks: tuple[int, int] = (0, 0)
@@ -74,12 +74,12 @@ class Listing:
         group = self.group()
         if group.stage not in USED_IN:
             self.found = self.problem = None
-        if group.stage in (Stage.TRAINING, Stage.CLOSING) and group.generation.number != self._swept_generation:
+        if group.stage in (CoordinatorState.TRAINING, CoordinatorState.CLOSING) and group.generation.number != self._swept_generation:
             self._swept_generation = group.generation.number  # if this fails, the next generation tries again
             start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, group.generation.number)
         if needs_last_step(group) and group.generation.number not in self._last_steps:
             before = (self.spec.attempt, group.generation.number)
-            self._last_steps = {group.generation.number: start_thread(lambda: History(self.spec.storage_url, before).last_step())}
+            self._last_steps = {group.generation.number: start_thread(lambda: SegmentStore(self.spec.storage_url, before).last_step())}
         if group.stored.kept_step is not None:
             self._mark(mark_kept, group.stored.kept_step)
         for rollback in group.protection.rollbacks:
@@ -99,10 +99,10 @@ class Listing:
         found, past, refused, problem, run_ended = None, -1, None, None, None
         try:
             spec = replace(self.spec, owns_folder=self.group().spec.owns_folder)
-            listed = await in_thread(read_catalog, spec, self.group().generation.number, self.group().protection, limit_s=READ_S)
-            run_ended = await in_thread(read_outcome, self.spec.storage_url, self.spec.job_id, limit_s=READ_S)
+            listed = await run_in_thread(read_catalog, spec, self.group().generation.number, self.group().protection, limit_s=READ_S)
+            run_ended = await run_in_thread(read_outcome, self.spec.storage_url, self.spec.job_id, limit_s=READ_S)
             if spec.inherits is not None:
-                self.after_rollbacks = await in_thread(first_after_rollbacks, spec.storage_url, limit_s=READ_S)
+                self.after_rollbacks = await run_in_thread(first_after_rollbacks, spec.storage_url, limit_s=READ_S)
             found, past = listed
         except Fenced as error:
             refused = str(error)
@@ -113,7 +113,7 @@ class Listing:
             if self.group().storage_is_untried and self.spec.origin is None:  # else the error may come from the origin's storage
                 refused = explain_refusal(self.spec.storage_url, error)
         group = self.group()
-        if group.stage is Stage.LOCATING and group.since == asked_at:
+        if group.stage is CoordinatorState.LOCATING and group.since == asked_at:
             self.found, self.refused, self.problem, self.run_ended = found, refused, problem, run_ended
             self.past_generation = max(self.past_generation, past)
 
@@ -122,7 +122,7 @@ class Listing:
         group = self.group()
         if group.result.outcome not in FINAL_OUTCOMES:
             return
-        spec, sheet = self.spec, timesheet(group, group.books.until)
+        spec, sheet = self.spec, build_timesheet(group, group.books.until)
         ended = RunEnded(
             spec.job_id,
             spec.attempt,
@@ -134,13 +134,13 @@ class Listing:
             sheet,
         )
         try:
-            await in_thread(require_mounted, spec.storage_url, group.spec.owns_folder, limit_s=READ_S)
-            await in_thread(write_outcome, self.spec.storage_url, ended, limit_s=READ_S)
+            await run_in_thread(require_mounted, spec.storage_url, group.spec.owns_folder, limit_s=READ_S)
+            await run_in_thread(write_outcome, self.spec.storage_url, ended, limit_s=READ_S)
         except Exception as error:
             _log.warning("the outcome could not be written to storage: %s", error)
 
 
-def read_catalog(spec: GroupSpec, generation: int, protection: ProtectionState | None = None) -> tuple[tuple[CheckpointFound, ...], int]:
+def read_catalog(spec: GroupSpec, generation: int, protection: ProtectionState | None = None) -> tuple[tuple[CatalogEntry, ...], int]:
     """Return (checkpoints in the job's folder, newest first; newest generation of this attempt found there, or -1).
 
     Claims the folder, so that earlier attempts can no longer commit. Removes their incomplete checkpoints, unless all complete ones were
@@ -149,30 +149,30 @@ def read_catalog(spec: GroupSpec, generation: int, protection: ProtectionState |
     """
     require_mounted(spec.storage_url, spec.owns_folder)
     past = generation_in_storage(spec.storage_url, spec.attempt)
-    claim(spec.storage_url, FolderOwner(spec.job_id, spec.attempt, max(generation, past)))
-    found = [_without_foreign(c, spec.job_id) for c in catalog(spec.storage_url)]
+    claim_ownership(spec.storage_url, FolderOwner(spec.job_id, spec.attempt, max(generation, past)))
+    found = [_without_foreign(c, spec.job_id) for c in list_checkpoints(spec.storage_url)]
     whole = any(c.problem is None for c in found)
-    if whole or not ever_committed(spec.storage_url):
-        sweep(spec.storage_url, spec.attempt, max(generation, past))
+    if whole or not has_ever_committed(spec.storage_url):
+        remove_uncommitted(spec.storage_url, spec.attempt, max(generation, past))
         found = [c for c in found if c.manifest or whole]  # next to complete ones, they are reported as skipped
     require_mounted(spec.storage_url, is_claimed=True)  # it may have gone during the listing
     abandons = (protection or ProtectionState()).abandons
     if spec.origin is not None and all(c.abandoned or abandons(c.step, c.attempt, c.generation) for c in found):
-        return found_in(read_origin(spec.origin)), past
-    listed = list(found_in(found))
+        return to_catalog_entries(read_origin(spec.origin)), past
+    listed = list(to_catalog_entries(found))
     if found:
         with suppress(StateError, OSError):  # the job can resume without a base
             listed[0] = replace(listed[0], base=find_base(spec.storage_url, found[0]))
     return tuple(listed), past
 
 
-def found_in(listed: Iterable[CheckpointRef]) -> tuple[CheckpointFound, ...]:
+def to_catalog_entries(listed: Iterable[CheckpointRef]) -> tuple[CatalogEntry, ...]:
     """Convert a catalog for ``workers.policy``."""
     return tuple(map(_convert, listed))
 
 
-def _convert(ref: CheckpointRef) -> CheckpointFound:
-    found = CheckpointFound(ref.url, ref.step, ref.problem, ref.finite, ref.manifest)
+def _convert(ref: CheckpointRef) -> CatalogEntry:
+    found = CatalogEntry(ref.url, ref.step, ref.problem, ref.finite, ref.manifest)
     found = replace(found, abandoned=ref.abandoned, attempt=ref.attempt, generation=ref.generation)
     return replace(found, world_size=ref.record.world_size, ruined=ref.record.ruined) if ref.record else found
 
@@ -180,14 +180,14 @@ def _convert(ref: CheckpointRef) -> CheckpointFound:
 def read_origin(origin: Origin) -> list[CheckpointRef]:
     """Return the checkpoint that the job starts from, then older ones in case it is damaged. Raises Fenced, OSError."""
     if not origin.job_id:
-        return [imported(origin.url, origin.step)]
+        return [find_imported_checkpoint(origin.url, origin.step)]
     storage_url, _, name = origin.url.rsplit("/", 2)
     try:
         _refuse_planted(origin, storage_url)
     except FileNotFoundError:
         return []
-    named = parse_name(name)
-    older = (c for c in catalog(storage_url) if named is None or age_key(c.step, c.attempt, c.generation) <= age_key(*named))
+    named = parse_folder_name(name)
+    older = (c for c in list_checkpoints(storage_url) if named is None or age_key(c.step, c.attempt, c.generation) <= age_key(*named))
     if origin.is_of_other_project:  # the ranks would trust a later step as the job's own
         older = (c for c in older if c.step <= origin.step)
     return [_without_foreign(replace(c, abandoned=c.abandoned and c.url != origin.url), origin.job_id) for c in older]
@@ -206,4 +206,4 @@ def _without_foreign(found: CheckpointRef, job_id: str) -> CheckpointRef:
     if found.record is None or found.record.job_id == job_id:
         return found
     text = f"it belongs to job {found.record.job_id} and was copied here. Remove it"
-    return replace(found, problem=CheckpointProblem(Unfit.DAMAGED, text))
+    return replace(found, problem=CheckpointProblem(RestoreRejection.DAMAGED, text))

@@ -14,11 +14,11 @@ from ray.exceptions import RayActorError
 
 from keepstep.snapshot.formats.checkpoint_format import FileEntry
 from keepstep.state.tree import StateError
-from workers.checkpoint.catalog import catalog, files_of, problem_of, remove, verify
+from workers.checkpoint.catalog import classify_read_error, list_array_files, list_checkpoints, remove_checkpoint, verify_checkpoint
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.frozen_files import remove_unneeded
 from workers.checkpoint.verification_files import list_kept_steps
-from workers.contract.agent_messages import CheckpointProblem, Unfit
+from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
 from workers.contract.orders import (
@@ -26,27 +26,27 @@ from workers.contract.orders import (
     TryShare,
     VerifyShare,
 )
-from workers.coordinator.checkpoint_commit import STALL_S, CallAll, Committer
-from workers.coordinator.checkpoint_listing import found_in
+from workers.coordinator.checkpoint_commit import STALL_S, CheckpointCommitter, OrderBroadcaster
+from workers.coordinator.checkpoint_listing import to_catalog_entries
 from workers.policy.integrity.replicas import name_arrays
 from workers.policy.model.checkpoint_actions import (
-    BytesRead,
+    CheckpointsPruned,
+    CheckpointTask,
+    CheckpointVerified,
     DifferenceNamed,
-    Failed,
     NameDifference,
-    Prune,
-    Pruned,
-    ReadBack,
+    PruneCheckpoints,
     RestoreTried,
-    Result,
     SaveCheckpoint,
-    Task,
+    TaskFailed,
+    TaskResult,
     TryRestore,
+    VerifyCheckpoint,
 )
-from workers.system.background import Calls
+from workers.system.background import BoundedExecutor
 
 MIN_BYTES_PER_S = 10e6  # slowest accepted speed of reading back, per node
-Reader = Callable[[VerifyShare], Awaitable[CheckpointProblem | None]]  # sends the order to one agent
+ShareVerifier = Callable[[VerifyShare], Awaitable[CheckpointProblem | None]]  # sends the order to one agent
 
 
 NAMING_S = 10.0
@@ -59,37 +59,37 @@ class CheckpointTasks:
     def __init__(
         self,
         spec: GroupSpec,
-        call: CallAll,
-        each: Callable[[], Sequence[Reader]],
+        call: OrderBroadcaster,
+        each: Callable[[], Sequence[ShareVerifier]],
         progress: Callable[[], SaveProgress | None],
         now: Callable[[], float],
         changed: Callable[[], None],
     ) -> None:
         self._spec, self._call, self._each, self._changed = spec, call, each, changed
-        self.committer = Committer(spec, call, progress, self._report, now)
+        self.committer = CheckpointCommitter(spec, call, progress, self._report, now)
         self._calls = self.committer.calls
-        self._results: list[Result] = []
+        self._results: list[TaskResult] = []
         self._drilled: set[str] = set()
-        self.running: dict[Task, asyncio.Task[None]] = {}
+        self.running: dict[CheckpointTask, asyncio.Task[None]] = {}
 
     @property
     def storage_hangs(self) -> bool:
         return self._calls.hang
 
-    def results(self) -> tuple[Result, ...]:
+    def results(self) -> tuple[TaskResult, ...]:
         """Return the results since the last call."""
         new, self._results = tuple(self._results), []
         return new
 
-    def start(self, task: Task) -> None:
+    def start(self, task: CheckpointTask) -> None:
         if task not in self.running:
             self.running[task] = asyncio.create_task(self._run(task))
 
-    def _report(self, result: Result) -> None:
+    def _report(self, result: TaskResult) -> None:
         self._results.append(result)
         self._changed()
 
-    async def _run(self, task: Task) -> None:
+    async def _run(self, task: CheckpointTask) -> None:
         try:
             match task:
                 case SaveCheckpoint():
@@ -99,14 +99,14 @@ class CheckpointTasks:
                     self._report(RestoreTried(task, tuple(answers[index] for index in sorted(answers))))
                 case NameDifference():
                     self._report(await self._name_difference(task))
-                case ReadBack():
+                case VerifyCheckpoint():
                     self._report(await self._read_back(task))
-                case Prune(urls):
+                case PruneCheckpoints(urls):
                     self._report(await self._prune(urls))
         except RayActorError:
-            self._report(Failed(task, "KeepStep's agent on a node died"))
+            self._report(TaskFailed(task, "KeepStep's agent on a node died"))
         except Exception as error:
-            self._report(Failed(task, str(error) or f"{self._spec.storage_url} did not respond in time"))
+            self._report(TaskFailed(task, str(error) or f"{self._spec.storage_url} did not respond in time"))
         finally:
             del self.running[task]
             self._changed()
@@ -118,25 +118,25 @@ class CheckpointTasks:
             return DifferenceNamed(name_arrays(*(by_rank[rank] for rank in task.ranks)))
         return DifferenceNamed("")
 
-    async def _read_back(self, task: ReadBack) -> BytesRead:
+    async def _read_back(self, task: VerifyCheckpoint) -> CheckpointVerified:
         begun = time.monotonic()
-        problem = await read_back(task.url, self._each(), self._calls)
-        if problem is not None and problem.why is not Unfit.DAMAGED:
+        problem = await read_back_checkpoint(task.url, self._each(), self._calls)
+        if problem is not None and problem.why is not RestoreRejection.DAMAGED:
             raise OSError(f"{task.url}: {problem}")
         seconds = time.monotonic() - begun
         await self.committer.require_mounted()  # or missing files would count as damage
         if problem is not None or task.drilled:
-            return BytesRead(task, None if problem is None else str(problem), seconds)
-        found = await self._calls.make(catalog, self._spec.storage_url, limit_s=STALL_S)
+            return CheckpointVerified(task, None if problem is None else str(problem), seconds)
+        found = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
         kept_steps = await self._calls.make(list_kept_steps, self._spec.storage_url, limit_s=STALL_S)
-        return BytesRead(task, None, seconds, found_in(found), kept_steps)
+        return CheckpointVerified(task, None, seconds, to_catalog_entries(found), kept_steps)
 
-    async def _prune(self, urls: tuple[str, ...]) -> Pruned:
+    async def _prune(self, urls: tuple[str, ...]) -> CheckpointsPruned:
         """Remove checkpoints, then the frozen files that only they needed. Continue after errors, but stop at a timeout."""
         gone, stuck = [], []
         for url in urls:
             try:
-                if await self._calls.make(remove, url, limit_s=STALL_S):
+                if await self._calls.make(remove_checkpoint, url, limit_s=STALL_S):
                     gone.append(url)
             except TimeoutError:
                 stuck.append(f"{url} was not removed within {STALL_S:.0f} s")
@@ -148,11 +148,11 @@ class CheckpointTasks:
                 await self._calls.make(remove_unneeded, self._spec.storage_url, self._spec.attempt, limit_s=STALL_S)
             except OSError as error:  # also a timeout
                 stuck.append(f"frozen files that no checkpoint needs were not removed: {str(error) or 'storage did not respond in time'}")
-        return Pruned(tuple(gone), tuple(stuck))
+        return CheckpointsPruned(tuple(gone), tuple(stuck))
 
     async def corrupt_newest(self, damaged: Collection[str]) -> str:
         """Run the drill: damage the newest intact checkpoint, then read it back. Raises ValueError if there is none, or it is pinned."""
-        found = await self._calls.make(catalog, self._spec.storage_url, limit_s=STALL_S)
+        found = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
         newest = next((c for c in found if c.record is not None and c.url not in damaged and c.url not in self._drilled), None)
         if newest is None or newest.record is None:
             raise ValueError("there is no intact checkpoint to damage. Wait for the next one")
@@ -162,11 +162,11 @@ class CheckpointTasks:
         except Exception:
             self._drilled.discard(newest.url)
             raise
-        self.start(ReadBack(newest.url, drilled=True))
+        self.start(VerifyCheckpoint(newest.url, drilled=True))
         return f"step {newest.step}: {done}. The event StateUnusable follows when KeepStep notices. A restart uses the previous checkpoint"
 
 
-async def read_back(url: str, readers: Sequence[Reader], calls: Calls) -> CheckpointProblem | None:
+async def read_back_checkpoint(url: str, readers: Sequence[ShareVerifier], calls: BoundedExecutor) -> CheckpointProblem | None:
     """Verify a checkpoint in storage: each node reads back the files that it has written.
 
     Return None if every byte was read and is correct, else the worst problem. ``readers``: the
@@ -175,23 +175,23 @@ async def read_back(url: str, readers: Sequence[Reader], calls: Calls) -> Checkp
     The manifest decides what must be read, so every file counts once, whatever has happened to
     the lineup since the commit. If a node does not answer, the coordinator reads its files."""
     try:
-        files = await calls.make(files_of, url, limit_s=STALL_S)
+        files = await calls.make(list_array_files, url, limit_s=STALL_S)
     except StateError as error:
-        return problem_of(error)
+        return classify_read_error(error)
     shares: dict[int, list[FileEntry]] = {}
     for file in files:
         shares.setdefault(file.node % len(readers), []).append(file)
     asked = (_ask(readers[node], VerifyShare(url, tuple(share))) for node, share in shares.items())
     answers = await asyncio.gather(*asked, return_exceptions=True)
     if problems := [answer for answer in answers if isinstance(answer, CheckpointProblem)]:
-        return min(problems, key=lambda problem: problem.why is not Unfit.DAMAGED)
+        return min(problems, key=lambda problem: problem.why is not RestoreRejection.DAMAGED)
     for share, answer in zip(shares.values(), answers, strict=True):
-        if answer is not None and (problem := await calls.make(verify, url, share, limit_s=_limit_s(share))):
+        if answer is not None and (problem := await calls.make(verify_checkpoint, url, share, limit_s=_limit_s(share))):
             return problem
     return None
 
 
-async def _ask(reader: Reader, order: VerifyShare) -> CheckpointProblem | None:
+async def _ask(reader: ShareVerifier, order: VerifyShare) -> CheckpointProblem | None:
     return await asyncio.wait_for(reader(order), _limit_s(order.files))
 
 

@@ -17,7 +17,7 @@ _TIMES = tuple(f.name for f in fields(RankReport) if f.name.endswith("_at"))
 
 
 @dataclass
-class Offset:
+class ClockOffset:
     """Seconds that a node's clock is behind ours. The smallest difference seen has the least message delay."""
 
     smallest: float | None = None
@@ -34,13 +34,13 @@ class Offset:
         return 0.0 if self.smallest is None or abs(self.smallest) < ALIKE_S else self.smallest
 
 
-def on_our_clock(status: AgentStatus, offset: float) -> AgentStatus:
+def shift_to_local_clock(status: AgentStatus, offset: float) -> AgentStatus:
     """Return the status with the times of its ranks moved by ``offset`` seconds."""
     if not offset:
         return status
-    return replace(status, ranks=tuple(_moved(r, offset) for r in status.ranks))
+    return replace(status, ranks=tuple(_shift_times(r, offset) for r in status.ranks))
 
 
-def _moved(rank: RankReport, offset: float) -> RankReport:
+def _shift_times(rank: RankReport, offset: float) -> RankReport:
     times = {name: getattr(rank, name) for name in _TIMES}
     return replace(rank, **{name: at + offset for name, at in times.items() if at is not None})

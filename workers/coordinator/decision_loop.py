@@ -13,16 +13,16 @@ from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason, Reason
 from workers.contract.group_spec import GroupSpec, RestartPolicy
 from workers.contract.messages import STATE_LOST, TERM_NUMBERS, Grant, GroupPhase, GroupReport, Outcome, StaleServer
-from workers.policy.accounting import timesheet
-from workers.policy.checkpoints.schedule import save_progress
+from workers.policy.accounting import build_timesheet
+from workers.policy.checkpoints.schedule import sum_save_progress
 from workers.policy.diagnosis.counted_steps import job_step, resumed_step
-from workers.policy.membership.active_nodes import node_report
-from workers.policy.model.actions import Action, AllowRestore, Launch, Regroup, RestartRank, StopRanks
-from workers.policy.model.group import Decision, Group, new_group
+from workers.policy.membership.active_nodes import build_node_report
+from workers.policy.model.actions import AllowRestore, ChangeActiveNodes, CoordinatorAction, LaunchGeneration, RestartRank, StopRanks
+from workers.policy.model.group import Group, GroupDecision, new_group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import EndRequest
-from workers.policy.model.observation import AgentSeen, Observation, ranks_of
-from workers.policy.model.saved_group import Found, SavedGroup
+from workers.policy.model.observation import AgentObservation, GroupObservation, list_rank_reports
+from workers.policy.model.saved_group import FollowResponse, SavedGroup
 from workers.policy.recovery.node_shutdowns import have_all_ranks_ended
 from workers.policy.restart import decide_group
 from workers.policy.snapshots.copy_holders import correct_safe_steps
@@ -33,10 +33,12 @@ BOOKS_S = 60.0  # between saves, if only steps and books change
 TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
 FIND_S = 60.0  # the same for a new group, or while an agent may know a newer state
 
-FollowsState = StopRanks | Launch | AllowRestore | Regroup | RestartRank  # the state is saved before these orders, or with them
+FollowsState = (
+    StopRanks | LaunchGeneration | AllowRestore | ChangeActiveNodes | RestartRank
+)  # the state is saved before these orders, or with them
 
 
-def _newest(found: Collection[Found], keepers: int) -> tuple[SavedGroup | None, bool]:
+def _find_newest_state(found: Collection[FollowResponse], keepers: int) -> tuple[SavedGroup | None, bool]:
     """Return the newest state, and whether an order may have followed from a newer one."""
     kept = max((one.state for one in found if one.state is not None), key=lambda state: state.stamp, default=None)
     if kept and len(kept.group.members) > keepers:  # a spare gets no stamps, so it cannot tell whether it is still a keeper
@@ -46,9 +48,9 @@ def _newest(found: Collection[Found], keepers: int) -> tuple[SavedGroup | None, 
     return kept, any(one.stamp > (kept.stamp if kept else (0, 0)) for one in found)
 
 
-def patience(found: Collection[Found], missing: Collection[int], ending: bool, keepers: int = KEEPERS) -> float:
+def takeover_timeout_s(found: Collection[FollowResponse], missing: Collection[int], ending: bool, keepers: int = KEEPERS) -> float:
     """Return how many seconds a takeover waits for the ``missing`` agents."""
-    kept, outdated = _newest(found, keepers)
+    kept, outdated = _find_newest_state(found, keepers)
     # A silent node that is not in the saved lineup may have replaced one, and know a newer state.
     complete = kept is not None and not outdated and set(missing) <= set(kept.group.spec.lineup)
     return TAKE_OVER_S if complete or ending else FIND_S
@@ -63,12 +65,12 @@ def _with_progress_of(saved: Group, group: Group) -> Group:
     return replace(group, books=saved.books, progress=progress)
 
 
-def _to_keep(group: Group) -> Group:
+def _strip_for_saving(group: Group) -> Group:
     """Return the group without what a successor can ask the agents for."""
     return replace(group, ranks=(), serving=(), books=replace(group.books, times={}))
 
 
-class Shell:
+class CoordinatorCore:
     """``term``: 0 until it has taken over. ``sequence`` counts the states to save, ``version`` all changes."""
 
     def __init__(self, spec: GroupSpec, fence: int, now: float, keepers: int = KEEPERS) -> None:
@@ -83,10 +85,10 @@ class Shell:
         self._takeover_generation: int | None = None
         self._ranks_reported: tuple[tuple[GroupPhase, int] | None, float] = None, now
 
-    def take_over(self, found: Collection[Found], now: float) -> float:
+    def take_over(self, found: Collection[FollowResponse], now: float) -> float:
         """Continue from the newest state, with a higher term. Return the time to which the clock must advance: deadlines in that state
         use the clock of the previous coordinator."""
-        kept, outdated = _newest(found, self._most_keepers)
+        kept, outdated = _find_newest_state(found, self._most_keepers)
         self._takeover_generation = kept.group.generation.number if kept else None
         known = max((term for one in found for term in (one.term, one.stamp[0])), default=0)
         self.term = max(known + 1, int(now))  # the clock keeps terms growing even if no agent remembers them
@@ -98,11 +100,11 @@ class Shell:
             group = group.with_generation(number=newest).with_result(is_outdated=True)
             group = group.close(now, Outcome.LOST, Reason.NODE_LOST, STATE_LOST)
         elif kept is not None:
-            group = group.say(now, EventReason.COMPONENT_RESTARTED, "a new coordinator took over")
+            group = group.with_event(now, EventReason.COMPONENT_RESTARTED, "a new coordinator took over")
         self.group = group
         return now
 
-    def decide(self, seen: Observation, now: float) -> tuple[Decision, bool]:
+    def decide(self, seen: GroupObservation, now: float) -> tuple[GroupDecision, bool]:
         """Return the decision, and whether its state must be saved."""
         before = self.group
         decision = decide_group(before, replace(seen, end=self.end_request, grant=self.grant, fence=self._fence), now)
@@ -113,14 +115,14 @@ class Shell:
             saved is not None
             and keepers == self.keepers
             and group.books.until // BOOKS_S == saved.books.until // BOOKS_S
-            and _with_progress_of(saved, _to_keep(group)) == saved
+            and _with_progress_of(saved, _strip_for_saving(group)) == saved
         ):
             return decision, False
-        self._saved, self.keepers = _to_keep(group), keepers
+        self._saved, self.keepers = _strip_for_saving(group), keepers
         self.sequence += 1
         return decision, True
 
-    def _choose_keepers(self, seen: tuple[AgentSeen, ...]) -> dict[int, str | None]:
+    def _choose_keepers(self, seen: tuple[AgentObservation, ...]) -> dict[int, str | None]:
         """Take one responding agent from each stretch of the members, so that the keepers rarely share a rack."""
         responding = {a.index: a.status.incarnation for a in seen if a.status and a.missing_since is None and not a.node_lost}
         members = [place.index for place in self.group.members]
@@ -130,18 +132,18 @@ class Shell:
         return {index: responding.get(index) for index in chosen}
 
     def saved(self, now: float) -> SavedGroup:
-        return SavedGroup(self.term, self.sequence, _to_keep(self.group), now)
+        return SavedGroup(self.term, self.sequence, _strip_for_saving(self.group), now)
 
-    def recipients(self, action: Action) -> tuple[int, ...]:
+    def recipients(self, action: CoordinatorAction) -> tuple[int, ...]:
         """Return the nodes whose agents carry out an action."""
         spec = self.group.spec
         if isinstance(action, RestartRank):
             return (spec.lineup[action.rank // spec.resources.processes_per_node],)
-        if isinstance(action, Regroup):
+        if isinstance(action, ChangeActiveNodes):
             return tuple(place.index for place in self.group.members if place not in self.group.roster.bystanders)
         return spec.lineup
 
-    def all_keep(self, recipients: Collection[int]) -> bool:
+    def carries_state(self, recipients: Collection[int]) -> bool:
         """Return whether the state travels with an order. If not, a keeper must have it first, and the order carries only its stamp."""
         return all(index in self.keepers for index in recipients)
 
@@ -162,7 +164,7 @@ class Shell:
         if not self.term or revision < self.group.spec.revision:
             return False
         if revision > self.group.spec.revision:
-            self.group = self.group.say(now, EventReason.SPEC_CHANGED, "the running attempt has received the change")
+            self.group = self.group.with_event(now, EventReason.SPEC_CHANGED, "the running attempt has received the change")
             self.version += 1
         self.revision = revision
         self.group = replace(self.group, spec=replace(self.group.spec, restart=restart, revision=revision))
@@ -184,11 +186,11 @@ class Shell:
         self.version += 1  # the server may have seen this version without ranks
         return True
 
-    def report(self, seen: Observation, now: float, stored: bool = False) -> GroupReport:
+    def report(self, seen: GroupObservation, now: float, stored: bool = False) -> GroupReport:
         """``stored``: the caller stores the report, and keeps the ranks that it has if there are none."""
         group = self.group
         phase, message = describe_phase(group)
-        ranks = ranks_of(group, seen)
+        ranks = list_rank_reports(group, seen)
         steps = [job_step(r, group.protection.starts.counts_from_zero) for r in ranks]
         restore = group.restore
         is_restored = restore is not None and (group.progress.reports_steps or restore.source != Source.NONE)
@@ -217,7 +219,7 @@ class Shell:
             checkpoints=group.stored.checkpoints,
             pruned=group.stored.pruned,
             checks=group.stored.checks,
-            saving=save_progress((*seen.agents, *seen.others)),
+            saving=sum_save_progress((*seen.agents, *seen.others)),
             started_at=group.started_at,
             resumed_step=restore.step if restore and is_restored else resumed_step(group, ranks),
             restored_from=restore.source if restore else Source.NONE,
@@ -225,8 +227,8 @@ class Shell:
             checkpoint_step=group.checkpoint_step,
             unsaved=group.result.unsaved,
             ended_at=group.result.ended_at,
-            nodes=node_report(group) if self.term else None,
-            timesheet=timesheet(group, now) if self.term else None,
+            nodes=build_node_report(group) if self.term else None,
+            timesheet=build_timesheet(group, now) if self.term else None,
             run_ended=seen.run_ended,
             first_restore=group.first_restore,
             revision=self.revision,

@@ -11,7 +11,7 @@ BEFORE_CHANGES, BEFORE_HEARTBEATS = 3, 20
 LONGEST_REST_S = 2.0
 
 
-class Pace:
+class DecisionPacer:
     def __init__(self) -> None:
         self.woken = asyncio.Event()
         self._routine_at = 0.0  # on the loop's clock

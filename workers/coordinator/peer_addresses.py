@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.group_spec import GroupSpec
 from workers.policy.membership.parity_groups import covered_members
 from workers.replication.round_rules import children_of, parent_of
 
 
-def wired(order: LaunchOrder, spec: GroupSpec, ports: Sequence[InboxAddress]) -> list[LaunchOrder]:
+def build_launch_orders(order: LaunchOrder, spec: GroupSpec, ports: Sequence[PeerAddress]) -> list[LaunchOrder]:
     """Return an order for each node of the lineup. ``ports``: theirs. Raises ValueError if one is missing."""
     count = len(spec.nodes)
     if count == 1:

@@ -8,10 +8,10 @@ import ray
 
 from workers.contract.messages import GroupReport, Outcome
 from workers.policy.model.group import Group
-from workers.policy.model.observation import Shutdown
+from workers.policy.model.observation import NodeShutdown
 from workers.storage.outcome import write_last_report
 from workers.storage.owner import require_mounted
-from workers.system.background import Calls
+from workers.system.background import BoundedExecutor
 from workers.system.clock import SteadyClock
 from workers.system.shutdown_notices import TIMEOUT_S, connected_notices
 
@@ -24,8 +24,8 @@ class ShutdownWatch:
     """``found``: by node id. Its methods only log errors, so call them again."""
 
     def __init__(self, clock: SteadyClock) -> None:
-        self.found: dict[str, Shutdown] = {}
-        self._clock, self._calls = clock, Calls(4)
+        self.found: dict[str, NodeShutdown] = {}
+        self._clock, self._calls = clock, BoundedExecutor(4)
         self._head = ray.get_runtime_context().get_node_id() if ray.is_initialized() else None  # coordinators run there
 
     async def read(self, group: Group) -> None:
@@ -38,7 +38,7 @@ class ShutdownWatch:
             _log.warning("Ray does not say which nodes shut down: %r", error)
             return
         now = self._clock.now()
-        new = {node_id: Shutdown(now, now + left_s, node_id == self._head) for node_id, left_s in notices.items()}
+        new = {node_id: NodeShutdown(now, now + left_s, node_id == self._head) for node_id, left_s in notices.items()}
         self.found = {node_id: self.found.get(node_id, shutdown) for node_id, shutdown in new.items()}
 
     async def confirm_end(self, group: Group, report: GroupReport) -> bool:

@@ -13,7 +13,7 @@ import platform
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from workers.contract.agent_messages import WaitsFor
+from workers.contract.agent_messages import KernelWait
 
 BUSY_SHARE = 0.02  # of one core; idle background threads of frameworks use less
 BUSY_BYTES = 64 << 10  # through system calls; heartbeats need less
@@ -26,12 +26,12 @@ MACHINE_KB_PER_S = 1024  # above this rate of disk and network traffic, the mach
 _CALLS = {
     # flock, fcntl, open, openat, openat2, close, stat, fstat, lstat, newfstatat, statx, statfs, access, faccessat, getdents, getdents64
     # fsync, fdatasync, sync, syncfs, msync, ftruncate, fallocate, rename, renameat2, unlink, unlinkat, mkdir, mkdirat
-    WaitsFor.FILE: (
+    KernelWait.FILE: (
         (73, 72, 2, 257, 437, 3, 4, 5, 6, 262, 332, 137, 21, 269, 78, 217, 74, 75, 162, 306, 26, 77, 285, 82, 316, 87, 263, 83, 258),
         (32, 25, 56, 437, 57, 80, 79, 291, 43, 48, 61, 82, 83, 81, 267, 227, 46, 47, 276, 35, 34),
     ),
-    WaitsFor.SIGNAL: ((34, 130), (133,)),  # pause, rt_sigsuspend
-    WaitsFor.PROCESS: ((61, 247), (260, 95)),  # wait4, waitid
+    KernelWait.SIGNAL: ((34, 130), (133,)),  # pause, rt_sigsuspend
+    KernelWait.PROCESS: ((61, 247), (260, 95)),  # wait4, waitid
 }
 _ARM = platform.machine() == "aarch64"
 _KINDS = {number: kind for kind, numbers in _CALLS.items() for number in numbers[_ARM]}
@@ -42,7 +42,7 @@ _FUTEX, _PPOLL = (202, 98)[_ARM], (271, 73)[_ARM]
 
 
 @dataclass(frozen=True)
-class Counters:
+class ProcessCounters:
     """Counters of one process. ``threads``: thread id -> (nanoseconds running, nanoseconds queued for a processor, times scheduled)."""
 
     at: float  # monotonic seconds
@@ -51,18 +51,18 @@ class Counters:
     machine_traffic_kb: int  # disk and network traffic of the whole machine
 
 
-def read_counters(pid: int, at: float) -> Counters | None:
+def read_counters(pid: int, at: float) -> ProcessCounters | None:
     """Return the counters of a process; None if it is gone or they cannot be read."""
     try:
         threads = {int(tid): _thread_times(pid, int(tid)) for tid in os.listdir(f"/proc/{pid}/task")}
         with open(f"/proc/{pid}/io") as file:
             io_bytes = sum(int(line.split()[1]) for line in file if not line.startswith(("sysc", "cancelled")))
-        return Counters(at, threads, io_bytes, _machine_traffic_kb())
+        return ProcessCounters(at, threads, io_bytes, _machine_traffic_kb())
     except (OSError, ValueError):
         return None
 
 
-def was_busy(pid: int, before: Counters | None, after: Counters | None) -> bool | None:
+def was_busy(pid: int, before: ProcessCounters | None, after: ProcessCounters | None) -> bool | None:
     """Return whether the process ran, waited for a processor, or moved data between two readings. None if unknown."""
     if before is None or after is None:
         return None
@@ -82,29 +82,29 @@ def _cpu_demand(before: tuple[int, int, int], now: tuple[int, int, int], polls: 
     return on if times > polls else 0
 
 
-def waits_for(pid: int, tid: int, before: Counters | None, after: Counters | None) -> WaitsFor:
+def classify_wait(pid: int, tid: int, before: ProcessCounters | None, after: ProcessCounters | None) -> KernelWait:
     """Return what a thread has been waiting for ever since ``before``. A thread that ran in between, however briefly, is not stuck."""
     if before is None or after is None or tid not in before.threads:
-        return WaitsFor.UNKNOWN
+        return KernelWait.UNKNOWN
     if before.threads[tid] != after.threads.get(tid):
-        return WaitsFor.SOMETHING
+        return KernelWait.SOMETHING
     kind = _kernel_wait(pid, tid)
-    return WaitsFor.SOMETHING if kind is WaitsFor.FILE and machine_was_busy(before, after) else kind
+    return KernelWait.SOMETHING if kind is KernelWait.FILE and machine_was_busy(before, after) else kind
 
 
-def machine_was_busy(before: Counters | None, after: Counters | None) -> bool:
+def machine_was_busy(before: ProcessCounters | None, after: ProcessCounters | None) -> bool:
     """Return whether disks or network may have moved data between two readings."""
     return not (before and after) or after.machine_traffic_kb - before.machine_traffic_kb > MACHINE_KB_PER_S * (after.at - before.at)
 
 
 def waits_for_work(pid: int, tid: int) -> bool:
     """Return whether the thread waits for another thread. One that sleeps, does I/O or waits with a time limit, as timers do, does not."""
-    return _kernel_wait(pid, tid) is WaitsFor.LOCK
+    return _kernel_wait(pid, tid) is KernelWait.LOCK
 
 
 def waits_for_process(tid: int) -> bool:
     """Return whether the thread waits for another process, such as a command that it has started."""
-    return _kernel_wait(tid, tid) is WaitsFor.PROCESS
+    return _kernel_wait(tid, tid) is KernelWait.PROCESS
 
 
 def waits_for_native_thread(pid: int, libraries: Sequence[str]) -> bool:
@@ -116,35 +116,35 @@ def waits_for_native_thread(pid: int, libraries: Sequence[str]) -> bool:
         return False
 
 
-def _kernel_wait(pid: int, tid: int) -> WaitsFor:
+def _kernel_wait(pid: int, tid: int) -> KernelWait:
     try:
         with open(f"/proc/{pid}/task/{tid}/syscall") as file:
             number, *arguments = file.read().split()
         if not number.isdigit():  # "running", or -1 outside of system calls
-            return WaitsFor.SOMETHING
+            return KernelWait.SOMETHING
         if int(number) == _FUTEX:
             return _futex(int(arguments[1], 16), has_limit=int(arguments[3], 16) != 0)
         if int(number) == _PPOLL and not any(int(a, 16) for a in arguments[1:3]):  # libc's pause() on machines without that system call
-            return WaitsFor.SIGNAL
+            return KernelWait.SIGNAL
         if int(number) in _TRANSFERS:
             return _descriptor(pid, int(arguments[0], 16))
-        return _KINDS.get(int(number), WaitsFor.SOMETHING)
+        return _KINDS.get(int(number), KernelWait.SOMETHING)
     except (OSError, ValueError, IndexError):
-        return WaitsFor.UNKNOWN
+        return KernelWait.UNKNOWN
 
 
-def _futex(operation: int, has_limit: bool) -> WaitsFor:
+def _futex(operation: int, has_limit: bool) -> KernelWait:
     if has_limit:
-        return WaitsFor.SOMETHING
-    return WaitsFor.LOCK if operation & FUTEX_PRIVATE else WaitsFor.PROCESS  # shared between processes, like multiprocessing.Lock
+        return KernelWait.SOMETHING
+    return KernelWait.LOCK if operation & FUTEX_PRIVATE else KernelWait.PROCESS  # shared between processes, like multiprocessing.Lock
 
 
-def _descriptor(pid: int, number: int) -> WaitsFor:
+def _descriptor(pid: int, number: int) -> KernelWait:
     """Judge by the name of the open file only, because its file system may be the one that hangs."""
     target = os.readlink(f"/proc/{pid}/fd/{number}")
     if target.startswith("pipe:"):
-        return WaitsFor.PROCESS
-    return WaitsFor.SOMETHING if target.startswith(("socket:", "anon_inode:", "/dev/")) else WaitsFor.FILE
+        return KernelWait.PROCESS
+    return KernelWait.SOMETHING if target.startswith(("socket:", "anon_inode:", "/dev/")) else KernelWait.FILE
 
 
 def _machine_traffic_kb() -> int:

@@ -13,9 +13,9 @@ import time
 from dataclasses import dataclass, field
 
 from keepstep.system.process_stat import read_process_stat
-from keepstep.system.process_tree import descendants
+from keepstep.system.process_tree import list_descendants
 from workers.evidence.activity import waits_for_process
-from workers.evidence.out_of_memory import MemoryWatch, oom_killed, watch_memory
+from workers.evidence.out_of_memory import MemoryWatch, find_oom_evidence, watch_memory
 
 SAME_WRITE_S = 1.0  # the counter and the log may show one write in different samples
 LARGE_BYTES = 1 << 20  # between two samples; this much counts without log output, as when a model is saved
@@ -41,7 +41,7 @@ class OutputWatch:
     def progress_at(self, thread: int, printed: object, now: float) -> float:
         """Return when ``thread`` last showed progress, or -inf. ``printed`` changes whenever the rank's log grows."""
         try:
-            own, everyone = _written(f"/proc/{thread}/task/{thread}/io"), _written(f"/proc/{thread}/io")
+            own, everyone = _read_written_bytes(f"/proc/{thread}/task/{thread}/io"), _read_written_bytes(f"/proc/{thread}/io")
         except (OSError, ValueError):  # the thread has ended, or this kernel does not count
             return -math.inf
         last, self._last = self._last, (thread, own, everyone, printed)
@@ -62,13 +62,13 @@ class OutputWatch:
         self._last = None
 
 
-def _written(path: str) -> int:
+def _read_written_bytes(path: str) -> int:
     with open(path) as file:
         return sum(int(line.split()[1]) for line in file if line.startswith("wchar:"))
 
 
 @dataclass
-class Signs:
+class LivenessTracker:
     """``shown`` is the last progress that the rank reported, ``printed`` the size of its output. Only changes matter."""
 
     shown: object = None
@@ -116,7 +116,7 @@ class Signs:
             self._cpu, self._cpu_at = used, now
 
     def oom_killed(self) -> str | None:
-        return oom_killed(self.memory)
+        return find_oom_evidence(self.memory)
 
     @property
     def silent_s(self) -> float:
@@ -134,7 +134,7 @@ class Signs:
 def cpu_seconds(pid: int) -> float:
     """Return the CPU time, in seconds, that a process and its descendants have used."""
     total = 0.0
-    for one in (pid, *descendants(pid)):
+    for one in (pid, *list_descendants(pid)):
         with contextlib.suppress(OSError):
             total += read_process_stat(one).cpu_seconds
     return total

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from keepstep.system import cgroups
-from keepstep.system.cgroups import counter, memory_folder
+from keepstep.system.cgroups import memory_folder, read_counter
 from keepstep.system.process_stat import read_process_stat
 
 VMSTAT = Path("/proc/vmstat")
@@ -58,7 +58,7 @@ def is_exiting(pid: int) -> bool:
     return bool(flags & _PF_EXITING)
 
 
-def oom_killed(before: MemoryWatch | None) -> str | None:
+def find_oom_evidence(before: MemoryWatch | None) -> str | None:
     """Return the evidence for an out-of-memory kill since ``before``, as part of a sentence; None if there was none."""
     if before is None:
         return None
@@ -83,8 +83,8 @@ def memory_limit(folder: Path) -> int | None:
 
 
 def _kills(folder: Path | None) -> int:
-    return 0 if folder is None else max(counter(folder / name, "oom_kill") for name in ("memory.events", "memory.oom_control"))
+    return 0 if folder is None else max(read_counter(folder / name, "oom_kill") for name in ("memory.events", "memory.oom_control"))
 
 
 def _machine_kills() -> int:
-    return counter(VMSTAT, "oom_kill")
+    return read_counter(VMSTAT, "oom_kill")

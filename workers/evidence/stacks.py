@@ -24,13 +24,13 @@ from typing import Any
 
 from keepstep.frameworks.pytorch.distributed.flight_recorder import ANSWER_S, ask_ranks
 from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.system.process_tree import descendants, os_state
-from workers.contract.agent_messages import Collective, ProcessStack, RankStacks, WaitsFor
+from keepstep.system.process_tree import list_descendants, read_process_state
+from workers.contract.agent_messages import CollectiveWait, KernelWait, ProcessStack, RankStacks
 from workers.evidence.activity import (
-    Counters,
+    ProcessCounters,
+    classify_wait,
     machine_was_busy,
     read_counters,
-    waits_for,
     waits_for_native_thread,
     waits_for_work,
     was_busy,
@@ -55,8 +55,8 @@ _TIMERS = (
     "keepstep/common/stopwatch.py",
     "keepstep/frameworks/pytorch/monitoring/timing.py",
 )  # they wrap calls of the script, in any of its threads
-Threads = list[dict[str, Any]]
-NOT_TAKEN: tuple[Threads, str] = ([], f"KeepStep takes stacks of the first {MAX_CHILDREN} child processes of a rank only")
+ThreadDumps = list[dict[str, Any]]
+NOT_TAKEN: tuple[ThreadDumps, str] = ([], f"KeepStep takes stacks of the first {MAX_CHILDREN} child processes of a rank only")
 TAKES_LOCK = re.compile(r"\.acquire\(|^\s*(async )?with [\w.\[\]'\"]+( as \w+)?:")  # matched against a line of source code
 _RUNTIMES = [row.runtime for row in FRAMEWORKS.values() if row.runtime]
 _ROOT = Path(__file__).parents[2]
@@ -65,7 +65,7 @@ _LIBRARIES = ("site-packages", "dist-packages", f"{os.sep}lib{os.sep}python", "<
 
 
 @dataclass
-class Evidence:
+class StackCollector:
     """The newest stacks. ``asked_at`` identifies the request that ``stacks`` answers."""
 
     asked_at: float | None = None
@@ -88,7 +88,7 @@ def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStac
     if shm is not None:
         ask_ranks(shm, pids)
     begun = time.monotonic()
-    trees = {rank: [pid, *descendants(pid)] for rank, pid in pids.items()}
+    trees = {rank: [pid, *list_descendants(pid)] for rank, pid in pids.items()}
     all_pids = [pid for tree in trees.values() for pid in tree]
     before = {pid: read_counters(pid, begun) for pid in all_pids}
     dumped = [pid for tree in trees.values() for pid in tree[: 1 + MAX_CHILDREN]]
@@ -96,16 +96,16 @@ def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStac
         dumps = dict(zip(dumped, pool.map(lambda pid: _dump(pid, begun + STACKS_S), dumped), strict=True))
     time.sleep(max(0.0, begun + WATCH_S - time.monotonic()))
     after = {pid: read_counters(pid, time.monotonic()) for pid in all_pids}
-    observed = {pid: _Observed(*dumps.get(pid, NOT_TAKEN), before[pid], after[pid]) for pid in all_pids}
+    observed = {pid: _ProcessObservation(*dumps.get(pid, NOT_TAKEN), before[pid], after[pid]) for pid in all_pids}
     answers = ask_ranks(shm, pids) if shm is not None else {}
-    return tuple(_of_rank(rank, {pid: observed[pid] for pid in tree}, answers.get(rank, {})) for rank, tree in trees.items())
+    return tuple(_build_rank_stacks(rank, {pid: observed[pid] for pid in tree}, answers.get(rank, {})) for rank, tree in trees.items())
 
 
 def describe_ranks(pids: dict[int, int]) -> dict[int, str]:
     """Return the stacks of each rank for a person. They have no process ids, so that ranks at the same place get the same text.
 
     Unlike ``take_stacks``, this asks the ranks nothing, so it adds no activity and takes no answer from a check for hangs."""
-    trees = {rank: [pid, *descendants(pid)[:MAX_CHILDREN]] for rank, pid in pids.items()}
+    trees = {rank: [pid, *list_descendants(pid)[:MAX_CHILDREN]] for rank, pid in pids.items()}
     own_first, until = [*pids.values(), *(pid for tree in trees.values() for pid in tree[1:])], time.monotonic() + DESCRIBE_S
     with ThreadPoolExecutor(DESCRIBE_DUMPS) as pool:
         texts = dict(zip(own_first, pool.map(lambda pid: _describe(pid, until), own_first), strict=True))
@@ -125,67 +125,67 @@ def _describe(pid: int, until: float) -> str:
     else:
         with contextlib.suppress(OSError):
             problem = f"{Path(f'/proc/{pid}/comm').read_text(errors='replace').strip()}: {problem}"
-    lines = ["  stopped by a signal"] if os_state(pid) == "T" else []
+    lines = ["  stopped by a signal"] if read_process_state(pid) == "T" else []
     for thread in sorted(threads, key=lambda t: (t["os_thread_id"] != pid, t["thread_name"] or "")):
         if not (thread["thread_name"] or "").startswith("keepstep"):
-            lines += [f"  {_name(pid, thread)}", *(f"    {_line(f)}" for f in _frames(thread))]
+            lines += [f"  {_name(pid, thread)}", *(f"    {_format_frame(f)}" for f in _frames(thread))]
     return "\n".join(lines if threads else [*lines, f"  no Python stack: {problem.splitlines()[0]}"])
 
 
 @dataclass(frozen=True)
-class _Observed:
+class _ProcessObservation:
     """Observations of one process. ``problem``: why there are no Python threads."""
 
-    threads: Threads
+    threads: ThreadDumps
     problem: str
-    before: Counters | None
-    after: Counters | None
+    before: ProcessCounters | None
+    after: ProcessCounters | None
 
 
-def _dump(pid: int, until: float) -> tuple[Threads, str]:
+def _dump(pid: int, until: float) -> tuple[ThreadDumps, str]:
     """Return the Python threads of a process, or why there are none. py-spy's JSON covers one process only, so each gets its own call."""
     spy = Path(sys.executable).with_name("py-spy")
     command = [str(spy), "dump", "--nonblocking", "--json", "--full-filenames", "--pid", str(pid)]
     try:
         left = max(0.0, until - time.monotonic())
         done = subprocess.run(command, capture_output=True, text=True, timeout=left, check=False, stdin=subprocess.DEVNULL)
-        threads: Threads = json.loads(done.stdout) if done.stdout.strip() else []
+        threads: ThreadDumps = json.loads(done.stdout) if done.stdout.strip() else []
         return threads, "" if threads else done.stderr.strip()[:300] or "not a Python process"
     except (OSError, subprocess.TimeoutExpired, ValueError) as error:
         return [], f"{type(error).__name__}: {error}"
 
 
-def _of_rank(rank: int, observed: dict[int, _Observed], answer: dict[str, Any]) -> RankStacks:
-    own, *children = (_process(pid, process) for pid, process in observed.items())
-    text = "\n".join(_text(pid, process.threads, process.problem) for pid, process in observed.items())
-    return RankStacks(rank, own, tuple(children), text, _pending(answer, observed[own.pid]), answer.get("entered", {}))
+def _build_rank_stacks(rank: int, observed: dict[int, _ProcessObservation], answer: dict[str, Any]) -> RankStacks:
+    own, *children = (_build_process_stack(pid, process) for pid, process in observed.items())
+    text = "\n".join(_format_stacks(pid, process.threads, process.problem) for pid, process in observed.items())
+    return RankStacks(rank, own, tuple(children), text, _find_pending_collective(answer, observed[own.pid]), answer.get("entered", {}))
 
 
-def _pending(answer: dict[str, Any], own: _Observed) -> Collective | None:
+def _find_pending_collective(answer: dict[str, Any], own: _ProcessObservation) -> CollectiveWait | None:
     if not (found := answer.get("pending")):
         return None
     overdue = found["started"] and is_overdue(answer["still_s"], found["elements"], machine_was_busy(own.before, own.after))
-    return Collective(found["name"], found["group"], found["number"], found["started"], overdue)
+    return CollectiveWait(found["name"], found["group"], found["number"], found["started"], overdue)
 
 
-def _process(pid: int, observed: _Observed) -> ProcessStack:
+def _build_process_stack(pid: int, observed: _ProcessObservation) -> ProcessStack:
     main = next((t for t in observed.threads if t["os_thread_id"] == pid), observed.threads[0] if observed.threads else None)
     return ProcessStack(
         pid,
-        os_state(pid),
-        tuple(map(_line, _frames(main))) if main is not None else (),
-        _place(main) if main is not None else None,
+        read_process_state(pid),
+        tuple(map(_format_frame, _frames(main))) if main is not None else (),
+        _find_user_frame(main) if main is not None else None,
         was_busy(pid, observed.before, observed.after),
-        _own_lock(pid, main, waits_for(pid, pid, observed.before, observed.after)),
+        _own_lock(pid, main, classify_wait(pid, pid, observed.before, observed.after)),
         next((helper for t in observed.threads if t is not main and (helper := _busy_place(pid, t)) is not None), None),
         waits_for_native_thread(pid, _RUNTIMES) and _may_be_in_extension(pid, main),
     )
 
 
-def _own_lock(pid: int, main: dict[str, Any] | None, waits: WaitsFor) -> WaitsFor:
+def _own_lock(pid: int, main: dict[str, Any] | None, waits: KernelWait) -> KernelWait:
     """Check the source before we report that a user's line waits for a lock: it may have called a C extension, whose threads can release
     it."""
-    return WaitsFor.SOMETHING if waits is WaitsFor.LOCK and _may_be_in_extension(pid, main) else waits
+    return KernelWait.SOMETHING if waits is KernelWait.LOCK and _may_be_in_extension(pid, main) else waits
 
 
 def _may_be_in_extension(pid: int, main: dict[str, Any] | None) -> bool:
@@ -198,18 +198,18 @@ def _may_be_in_extension(pid: int, main: dict[str, Any] | None) -> bool:
 
 def _busy_place(pid: int, thread: dict[str, Any]) -> str | None:
     """Return where a thread other than the main one is busy: in the user's code, or in a library unless it waits for work."""
-    place = _place(thread)
+    place = _find_user_frame(thread)
     if place is not None:
         return place
     frames = _frames(thread)
     if any(_is_keepstep(f["filename"]) for f in frames):
         return None
-    return _line(frames[0]) if frames and not waits_for_work(pid, thread["os_thread_id"]) else None
+    return _format_frame(frames[0]) if frames and not waits_for_work(pid, thread["os_thread_id"]) else None
 
 
-def _place(thread: dict[str, Any]) -> str | None:
+def _find_user_frame(thread: dict[str, Any]) -> str | None:
     """Return the innermost frame of the user's own code."""
-    return next((_line(f) for f in _frames(thread) if not _is_library(f["filename"])), None)
+    return next((_format_frame(f) for f in _frames(thread) if not _is_library(f["filename"])), None)
 
 
 def _is_keepstep(filename: str) -> bool:
@@ -225,11 +225,11 @@ def _frames(thread: dict[str, Any]) -> list[dict[str, Any]]:
     return [f for f in thread["frames"] if not f["filename"].endswith(_OUTER_FRAMES + _TIMERS)]
 
 
-def _line(frame: dict[str, Any]) -> str:
-    return f"{frame['name']} ({_short(frame['filename'])}:{frame['line']})"
+def _format_frame(frame: dict[str, Any]) -> str:
+    return f"{frame['name']} ({_shorten_path(frame['filename'])}:{frame['line']})"
 
 
-def _short(filename: str) -> str:
+def _shorten_path(filename: str) -> str:
     """Return a library file's path from its package on; else only the file name."""
     for mark in ("site-packages/", "dist-packages/"):
         if mark in filename:
@@ -240,11 +240,11 @@ def _short(filename: str) -> str:
     return str(Path(filename).relative_to(_ROOT)) if _is_keepstep(filename) else os.path.basename(filename)
 
 
-def _text(pid: int, threads: Threads, problem: str) -> str:
-    lines = [f"process {pid} ({os_state(pid) or 'gone'}){f': no Python stack: {problem}' if problem else ''}"]
+def _format_stacks(pid: int, threads: ThreadDumps, problem: str) -> str:
+    lines = [f"process {pid} ({read_process_state(pid) or 'gone'}){f': no Python stack: {problem}' if problem else ''}"]
     for thread in sorted(threads, key=lambda t: t["os_thread_id"] != pid):
         lines.append(f"  {_name(pid, thread)}{', holds the GIL' if thread['owns_gil'] else ''}")
-        lines += [f"    {_line(f)}" for f in _frames(thread)]
+        lines += [f"    {_format_frame(f)}" for f in _frames(thread)]
     return "\n".join(lines)
 
 

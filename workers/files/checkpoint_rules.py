@@ -11,7 +11,7 @@ JITTER_NS = 50_000_000  # ranks that save at once finish in any order
 
 
 @dataclass(frozen=True)
-class OwnCheckpoint:
+class ScriptCheckpoint:
     """A file or a folder that matches ``restart.resume.when``. Names are those of ``ScriptFiles``."""
 
     path: str  # as the pattern has matched it
@@ -37,7 +37,7 @@ class OwnCheckpoint:
     def fingerprint(self) -> str:
         return hashlib.sha256(ascii((self.name, sorted(self.files.items()))).encode()).hexdigest()[:16]
 
-    def split_logs(self, names: Collection[str]) -> OwnCheckpoint:
+    def split_logs(self, names: Collection[str]) -> ScriptCheckpoint:
         """Return it with these files as its logs, unless they are all that the script saves."""
         logs = {file: facts for file, facts in self.all_files.items() if file in names}
         files = {file: facts for file, facts in self.all_files.items() if file not in logs}
@@ -46,15 +46,15 @@ class OwnCheckpoint:
         written_ns = max(written_ns for _, written_ns in files.values()) if self.written_ns else 0
         return replace(self, files=files, logs=logs, written_ns=written_ns)
 
-    def is_part_of(self, other: OwnCheckpoint) -> bool:
+    def is_part_of(self, other: ScriptCheckpoint) -> bool:
         """Return whether it is ``other``, or a backup from the same save."""
         return self.name == other.name and self.files.items() <= other.files.items()
 
-    def list_rewritten(self, earlier: OwnCheckpoint) -> list[str]:
+    def list_rewritten(self, earlier: ScriptCheckpoint) -> list[str]:
         return [file for file, facts in earlier.files.items() if self.files.get(file, facts) != facts]
 
 
-def sort_newest_first(checkpoints: Iterable[OwnCheckpoint]) -> list[OwnCheckpoint]:
+def sort_newest_first(checkpoints: Iterable[ScriptCheckpoint]) -> list[ScriptCheckpoint]:
     """Sort by time, and then by the numbers in the name."""
     return sorted(checkpoints, key=lambda one: (one.written_ns, [*map(int, re.findall(r"\d+", one.name))], one.name), reverse=True)
 
@@ -64,7 +64,7 @@ def name_series(name: str) -> str:
     return re.sub(r"\d+", "", name)
 
 
-def find_gap(checkpoint: OwnCheckpoint, older: Sequence[OwnCheckpoint], unverified: Collection[str]) -> str | None:
+def find_gap(checkpoint: ScriptCheckpoint, older: Sequence[ScriptCheckpoint], unverified: Collection[str]) -> str | None:
     """Return why it looks half-written beside the one before it. ``unverified``: its files that may be cut short."""
     series = name_series(checkpoint.name)
     before = next((one for one in older if one.bytes and name_series(one.name) == series), None)
@@ -81,7 +81,7 @@ def find_gap(checkpoint: OwnCheckpoint, older: Sequence[OwnCheckpoint], unverifi
     return None
 
 
-def _find_stale_file(folder: OwnCheckpoint, before: OwnCheckpoint) -> str | None:
+def _find_stale_file(folder: ScriptCheckpoint, before: ScriptCheckpoint) -> str | None:
     """Return the next file that a save in place has not reached. ``before`` shows their order, but may be several saves older."""
     old = {file: written_ns for file, (_, written_ns) in before.files.items() if file in folder.files}
     rewritten = folder.list_rewritten(before)

@@ -7,14 +7,14 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from keepstep.common.file_formats import is_whole
+from keepstep.common.file_formats import is_complete_file
 from keepstep.reasons import EventReason
-from workers.files.checkpoint_rules import OwnCheckpoint, find_gap
-from workers.files.mirror import Writing
+from workers.files.checkpoint_rules import ScriptCheckpoint, find_gap
+from workers.files.mirror import OpenInodeLister
 from workers.files.open_files import OpenFileLists
-from workers.files.script_checkpoints import Choice, OwnCheckpoints
+from workers.files.script_checkpoints import ResumeChoice, ScriptCheckpoints
 from workers.files.script_files import GB, ScriptFiles, describe_limit
-from workers.files.tree import Changed, Tick
+from workers.files.tree import Changed, TickCallback
 
 TAIL_BYTES = 1024
 LOG_S = 3.0  # text that is still being written after this time is a log
@@ -28,7 +28,7 @@ OTHER_NODES_S = 1.5  # until they have listed a file that they opened
 STALE_S = 300.0  # of saving without an end, before we warn
 
 
-def _settles_s(checkpoint: OwnCheckpoint) -> float:
+def _settles_s(checkpoint: ScriptCheckpoint) -> float:
     return FOLDER_SETTLES_S if checkpoint.is_folder else FILE_SETTLES_S
 
 
@@ -36,17 +36,22 @@ class CheckpointWatch:
     """Follows the saves of one generation. ``sees_all``: this node sees what the other nodes write."""
 
     def __init__(
-        self, checkpoints: OwnCheckpoints, choice: Choice, keep_gb: float, sees_all: bool = True, other_nodes: OpenFileLists | None = None
+        self,
+        checkpoints: ScriptCheckpoints,
+        choice: ResumeChoice,
+        keep_gb: float,
+        sees_all: bool = True,
+        other_nodes: OpenFileLists | None = None,
     ) -> None:
         self.checkpoints, self._keep_gb, self._sees_all = checkpoints, keep_gb, sees_all
         self.doubtful = choice.checkpoint.fingerprint if choice.checkpoint and choice.is_doubtful else None
-        self._seen: dict[str, OwnCheckpoint] = {}  # the last whole version under each name
+        self._seen: dict[str, ScriptCheckpoint] = {}  # the last whole version under each name
         self._seen_at = 0.0
         self._gap: str | None = None
         self._gap_since = 0.0
         self._other_nodes = other_nodes
         self._logs = LogFinder(checkpoints.files, checkpoints.record.logs)
-        self._newest: OwnCheckpoint | None = None
+        self._newest: ScriptCheckpoint | None = None
         self._changed_at = 0.0
         self._saving_since: float | None = None
 
@@ -55,7 +60,7 @@ class CheckpointWatch:
         self.doubtful = None
         self.checkpoints.save(replace(self.checkpoints.record, suspect=None))
 
-    def look(self, now: float, writing: Writing, tick: Tick) -> None:
+    def look(self, now: float, writing: OpenInodeLister, tick: TickCallback) -> None:
         """Raises the errors of disk and storage."""
         own = self.checkpoints
         with contextlib.suppress(Changed, FileNotFoundError):  # the script is saving
@@ -79,7 +84,7 @@ class CheckpointWatch:
             elif now - self._seen_at >= _settles_s(newest):
                 own.save(replace(own.record, settled=newest.fingerprint))
 
-    def _list_open(self, newest: OwnCheckpoint, writing: Writing) -> set[str] | None:
+    def _list_open(self, newest: ScriptCheckpoint, writing: OpenInodeLister) -> set[str] | None:
         """Return its files that a rank is writing; None if a rank has died."""
         inodes = {name: info.st_ino for name, info in self.checkpoints.files.walk(newest.name)}
         if (busy := writing()) is None:
@@ -89,7 +94,7 @@ class CheckpointWatch:
             names |= self._other_nodes.read(set(inodes))
         return {name.removeprefix(newest.name) for name in names} - newest.logs.keys()
 
-    def _follow_save(self, found: Sequence[OwnCheckpoint], is_open: bool, now: float, tick: Tick) -> None:
+    def _follow_save(self, found: Sequence[ScriptCheckpoint], is_open: bool, now: float, tick: TickCallback) -> None:
         newest, earlier = found[0], self._seen.get(found[0].name)
         if newest != self._newest:
             self._newest, self._changed_at = newest, now
@@ -107,7 +112,7 @@ class CheckpointWatch:
         self._seen = {name: one for name, one in self._seen.items() if name in names} | {newest.name: newest}
         self._seen_at, self._saving_since, self._gap = now, None, None
 
-    def _looks_finished(self, newest: OwnCheckpoint, older: Sequence[OwnCheckpoint], now: float, tick: Tick) -> bool:
+    def _looks_finished(self, newest: ScriptCheckpoint, older: Sequence[ScriptCheckpoint], now: float, tick: TickCallback) -> bool:
         problem, unverified = self.checkpoints.inspect(newest, tick)
         if problem or (unverified and self._other_nodes and now - self._changed_at < OTHER_NODES_S):
             return False
@@ -120,7 +125,7 @@ class CheckpointWatch:
             self._gap, self._gap_since = gap, now
         return now - self._gap_since >= limit_s
 
-    def _back_up(self, newest: OwnCheckpoint, tick: Tick) -> None:
+    def _back_up(self, newest: ScriptCheckpoint, tick: TickCallback) -> None:
         own = self.checkpoints
         if own.record.backup and own.record.backup.fingerprint == newest.fingerprint:
             return
@@ -130,7 +135,7 @@ class CheckpointWatch:
             return
         own.back_up(own.files, newest, tick)
 
-    def _find_obstacle(self, newest: OwnCheckpoint) -> str | None:
+    def _find_obstacle(self, newest: ScriptCheckpoint) -> str | None:
         if newest.is_folder and not self._sees_all:
             return "no node sees the whole folder without a shared disk"
         needed = sum(size for size, _ in newest.all_files.values())
@@ -140,7 +145,7 @@ class CheckpointWatch:
 
 
 @dataclass(frozen=True)
-class _Sample:
+class _FileSample:
     facts: tuple[int, int]  # size and time
     tail: bytes | None  # None: its format is not that of a log
     counts_at: float
@@ -153,18 +158,18 @@ class LogFinder:
 
     def __init__(self, files: ScriptFiles, logs: Iterable[str]) -> None:
         self._files, self._logs = files, set(logs)
-        self._samples: dict[str, _Sample] = {}
+        self._samples: dict[str, _FileSample] = {}
 
-    def update(self, folder: OwnCheckpoint, open_files: Collection[str], now: float) -> tuple[str, ...]:
+    def update(self, folder: ScriptCheckpoint, open_files: Collection[str], now: float) -> tuple[str, ...]:
         """Return all logs so far, by what follows the folder's name. Raises OSError."""
         for file, facts in folder.all_files.items():
-            old = self._samples.get(file) or _Sample((0, 0), b"", now + LOG_S)
+            old = self._samples.get(file) or _FileSample((0, 0), b"", now + LOG_S)
             new, has_grown = old, False
             if facts != old.facts:
                 tail = self._read_tail(folder.name + file, facts[0])
                 is_appended = tail is not None and self._read_tail(folder.name + file, old.facts[0]) == old.tail
                 has_grown = is_appended and facts[0] > old.facts[0] and b"\n" in (old.tail or b"")
-                new = self._samples[file] = _Sample(facts, tail, old.counts_at if is_appended else now + REWRITTEN_LOG_S)
+                new = self._samples[file] = _FileSample(facts, tail, old.counts_at if is_appended else now + REWRITTEN_LOG_S)
                 if not is_appended:
                     self._logs.discard(file)
             if new.tail is not None and now >= new.counts_at and (has_grown or file in open_files):
@@ -173,7 +178,7 @@ class LogFinder:
 
     def _read_tail(self, name: str, end: int) -> bytes | None:
         with self._files.open(name) as file:
-            if is_whole(file, name) is not None:
+            if is_complete_file(file, name) is not None:
                 return None
             start = file.seek(max(0, end - TAIL_BYTES))
             tail = file.read(end - start)

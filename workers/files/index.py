@@ -24,15 +24,15 @@ from workers.system.memory_budget import MemoryBudget
 FOLDER, DATA = "files", "data"
 TOPS = (*SCRIPT_TOPS, KEPT, BACKUP)
 INDEX_BYTES = 256 << 20
-Generation = tuple[int, int]  # (attempt, generation): an attempt may repeat numbers that the server never learned of
+FileGeneration = tuple[int, int]  # (attempt, generation): an attempt may repeat numbers that the server never learned of
 NEVER = (0, -1)
 
 
 @dataclass(frozen=True)
-class Version:
+class FileVersion:
     """A file, a link, or, with neither ``data`` nor ``link``, the fact that the path was deleted."""
 
-    generation: Generation
+    generation: FileGeneration
     written_ns: int  # decides between nodes in one generation, as on a shared disk
     data: Annotated[str, Field(pattern="^[0-9a-f]{32}$")] | None = None  # name of its object
     bytes: Annotated[int, Field(ge=0, lt=2**53)] = 0
@@ -42,24 +42,24 @@ class Version:
     whole: bool = True  # False: its writer may have been killed half-way
 
     @property
-    def age_key(self) -> tuple[Generation, int, str]:
+    def age_key(self) -> tuple[FileGeneration, int, str]:
         return self.generation, self.written_ns, self.data or ""
 
 
 @dataclass
-class Index:
+class MirrorIndex:
     """``unfinished``: paths whose newest content could not be copied in ``generation``, because a process was writing them."""
 
-    generation: Generation = NEVER
-    versions: dict[str, Version] = field(default_factory=dict)
+    generation: FileGeneration = NEVER
+    versions: dict[str, FileVersion] = field(default_factory=dict)
     unfinished: list[str] = field(default_factory=list)
 
     def dumps(self) -> bytes:
         return json.dumps(asdict(self)).encode()
 
 
-_INDEX = TypeAdapter(Index)
-_VERSIONS = TypeAdapter(dict[str, Version])
+_INDEX = TypeAdapter(MirrorIndex)
+_VERSIONS = TypeAdapter(dict[str, FileVersion])
 _OPENING = rb'\{(?:"generation":[^"]*+)?"versions":\s*\{'
 _ENTRY = rb"%b:\s*%b" % (STRING, FLAT_OBJECT)
 
@@ -70,7 +70,7 @@ def files_folder(storage_url: str) -> RemoteFolder:
     return folder
 
 
-def read_indexes(files: RemoteFolder) -> list[Index]:
+def read_indexes(files: RemoteFolder) -> list[MirrorIndex]:
     """Raises StateError if one is damaged, and the errors of storage."""
     indexes = []
     for url, data in _read_texts(files, sys.maxsize):
@@ -81,10 +81,10 @@ def read_indexes(files: RemoteFolder) -> list[Index]:
     return indexes
 
 
-def scan_indexes(files: RemoteFolder, top: str, limit: int, budget: MemoryBudget) -> Iterator[Index]:
+def scan_indexes(files: RemoteFolder, top: str, limit: int, budget: MemoryBudget) -> Iterator[MirrorIndex]:
     """Yield only the versions whose paths begin with ``top``. ``limit``: bytes of all indexes together. Raises like ``read_indexes``."""
     for url, data in _read_texts(files, limit):
-        index = Index()
+        index = MirrorIndex()
         try:
             for text in split_entries([data], _OPENING, _ENTRY, rb"\}"):
                 ((path, version),) = _VERSIONS.validate_json(b"{%b}" % text).items()
@@ -106,7 +106,7 @@ def _read_texts(files: RemoteFolder, limit: int) -> Iterator[tuple[str, bytes]]:
         yield f"{files.url}/{file.name}", data
 
 
-def newest(indexes: Iterable[Index]) -> dict[str, Version]:
+def find_newest_versions(indexes: Iterable[MirrorIndex]) -> dict[str, FileVersion]:
     """Return the newest version of each path. Ignores paths outside of TOPS, because a job can write to its storage."""
     pairs = [pair for index in indexes for pair in index.versions.items() if is_plain_path(pair[0]) and pair[0].split("/")[0] in TOPS]
     return dict(sorted(pairs, key=lambda pair: pair[1].age_key))

@@ -16,7 +16,7 @@ from os import stat_result
 from pathlib import Path
 
 from keepstep.state.tree import StateError
-from workers.files.tree import Tick, read_unchanged, walk
+from workers.files.tree import TickCallback, read_unchanged, walk_files
 from workers.storage.folders import CHUNK, LocalFolder, open_folder
 
 FOLDER = "kernels"  # in the job's storage, with an archive for each position in the lineup
@@ -26,18 +26,18 @@ _TOP = "torchinductor_"
 _STAYS = ("/locks/", "/precompiled_headers/", "/.", "/tmp.")  # headers are huge, and the last two are unfinished files
 
 
-def scan(tmp: Path) -> dict[str, stat_result]:
+def scan_kernel_cache(tmp: Path) -> dict[str, stat_result]:
     """Return the files of the cache. Raises OSError."""
     root = LocalFolder(tmp, tmp)
     tops = [name for name in root.folders() if name.startswith(_TOP)]
-    return {path: info for top in tops for path, info in walk(root, top) if stat.S_ISREG(info.st_mode)}
+    return {path: info for top in tops for path, info in walk_files(root, top) if stat.S_ISREG(info.st_mode)}
 
 
-def travels(path: str) -> bool:
+def is_portable(path: str) -> bool:
     return not any(part in path for part in (*_STAYS, "/__pycache__/"))
 
 
-def store(tmp: Path, files: dict[str, stat_result], storage_url: str, position: int, tick: Tick) -> None:
+def store_kernels(tmp: Path, files: dict[str, stat_result], storage_url: str, position: int, tick: TickCallback) -> None:
     """Replace the archive of ``position``. Raises Changed, StateError, and the errors of storage."""
     _check_size(info.st_size for info in files.values())
     with tempfile.TemporaryFile(dir=tmp) as packed:
@@ -49,13 +49,13 @@ def store(tmp: Path, files: dict[str, stat_result], storage_url: str, position: 
         open_folder(storage_url).child(FOLDER).write(f"{position}.zip", iter(lambda: packed.read(CHUNK), b""))
 
 
-def find(storage_url: str, position: int) -> str | None:
+def find_kernel_archive(storage_url: str, position: int) -> str | None:
     """Return the archive for ``position``. The stages of a pipeline have different kernels, but those of the first node beat none."""
     folder = open_folder(storage_url).child(FOLDER)
     return next((name for name in dict.fromkeys((f"{position}.zip", "0.zip")) if folder.size(name) is not None), None)
 
 
-def fetch(tmp: Path, storage_url: str, name: str) -> None:
+def fetch_kernels(tmp: Path, storage_url: str, name: str) -> None:
     """Fill an empty cache, completely or not at all. Raises BadZipFile, StateError, OSError, and the errors of storage."""
     with tempfile.TemporaryFile(dir=tmp) as packed, tempfile.TemporaryDirectory(dir=tmp) as fresh:
         packed.writelines(open_folder(storage_url).child(FOLDER).read(name))

@@ -20,31 +20,42 @@ from pydantic import TypeAdapter
 
 from keepstep.common.validation.file_paths import is_plain_path
 from keepstep.state.tree import StateError
-from workers.files.index import DATA, FOLDER, NEVER, TOPS, Generation, Index, Version, files_folder, newest, read_indexes
-from workers.files.script_files import BACKUP, SCRIPT_TOPS, is_transient, show_names
-from workers.files.tree import Changed, Tick, is_below, locate, read_unchanged, stamp, walk
+from workers.files.index import (
+    DATA,
+    FOLDER,
+    NEVER,
+    TOPS,
+    FileGeneration,
+    FileVersion,
+    MirrorIndex,
+    files_folder,
+    find_newest_versions,
+    read_indexes,
+)
+from workers.files.script_files import BACKUP, SCRIPT_TOPS, format_file_names, is_transient
+from workers.files.tree import Changed, TickCallback, file_stamp, is_below, locate_file, read_unchanged, walk_files
 from workers.storage.folders import LocalFolder
 
 STATE = "mirror.json"
 INCOMING = "incoming"  # a file on its way from storage
 INPUTS = "work/inputs"  # each node makes its own links there
-Writing = Callable[[], Collection[int] | None]  # returns the inodes that are open for writing; None: copy nothing now
+OpenInodeLister = Callable[[], Collection[int] | None]  # returns the inodes that are open for writing; None: copy nothing now
 
 
 @dataclass
-class _State:
+class _MirrorState:
     name: str = field(default_factory=lambda: f"{uuid.uuid4().hex}.json")  # of this node's index
-    generation: Generation = NEVER  # the newest one that began here
-    index: Index = field(default_factory=Index)
+    generation: FileGeneration = NEVER  # the newest one that began here
+    index: MirrorIndex = field(default_factory=MirrorIndex)
     stamps: dict[str, tuple[int, int, int]] = field(default_factory=dict)  # of the files here that came from the bundle or storage has
-    versions: dict[str, Version] = field(default_factory=dict)  # that these files have in storage
+    versions: dict[str, FileVersion] = field(default_factory=dict)  # that these files have in storage
     doubtful: dict[str, tuple[int, int, int]] = field(default_factory=dict)  # stamps of files whose writer may have been killed
 
 
-_STATE = TypeAdapter(_State)
+_STATE = TypeAdapter(_MirrorState)
 
 
-class Mirror:
+class FileMirror:
     """All methods block, and raise the errors of disk and storage. ``say`` gets warnings for the user."""
 
     def __init__(self, home: Path, storage_url: str, say: Callable[[str], None]) -> None:
@@ -55,7 +66,7 @@ class Mirror:
         """Whether no rank has run in these folders."""
         return self._root.size(STATE) is None
 
-    def begin(self, generation: Generation, tick: Tick) -> None:
+    def begin(self, generation: FileGeneration, tick: TickCallback) -> None:
         """Bring the folders up to date before ``generation`` starts. Raises StateError too."""
         with self._locked() as state:
             if state.generation < generation:  # else another agent on this machine was faster, and its ranks may run
@@ -64,7 +75,9 @@ class Mirror:
                 state.generation = generation
                 self._save(state)
 
-    def push(self, generation: Generation | None, tick: Tick, writing: Writing = tuple, killed: bool = False) -> list[str]:
+    def push(
+        self, generation: FileGeneration | None, tick: TickCallback, writing: OpenInodeLister = tuple, killed: bool = False
+    ) -> list[str]:
         """Copy what has changed to storage, and return the paths that are still being written. ``generation``: the one that wrote
         them; None: the last that began here. ``killed``: its ranks did not all exit with code 0."""
         if self.is_new:
@@ -72,7 +85,7 @@ class Mirror:
         with self._locked() as state:
             return self._push(state, state.generation if generation is None else generation, tick, writing, killed)
 
-    def pull(self, tick: Tick, tops: Collection[str]) -> None:
+    def pull(self, tick: TickCallback, tops: Collection[str]) -> None:
         """Get the newest versions of all files at or below ``tops``. Call it only while no rank runs. Raises StateError too."""
         with self._locked() as state:
             self._pull(state, tick, tops)
@@ -81,47 +94,49 @@ class Mirror:
         """Copy what a job has written on a disk since ``since_ns``, so that it can continue in the object store. Changes nothing here."""
         written = {path: info for path, info in self._scan()[0].items() if info.st_ctime_ns >= since_ns}
         versions = {path: self._export_file(path, info) for path, info in written.items()}
-        files_folder(self._url).write(_State().name, [Index(NEVER, versions).dumps()])
+        files_folder(self._url).write(_MirrorState().name, [MirrorIndex(NEVER, versions).dumps()])
 
-    def _export_file(self, path: str, info: os.stat_result) -> Version:
+    def _export_file(self, path: str, info: os.stat_result) -> FileVersion:
         version = self._upload(path, info, NEVER, whole=True, tick=lambda: None)
         for home in (self._root.url, os.path.realpath(self._root.url)):
             if version.link and is_below(version.link, home):  # on a node, the job's folder has another path
                 version = replace(version, link=os.path.relpath(version.link, Path(home, path).parent))
         return replace(version, written_ns=info.st_mtime_ns)  # after `chown -R`, ctimes would put checkpoints in any order
 
-    def _push(self, state: _State, generation: Generation, tick: Tick, writing: Writing, killed: bool) -> list[str]:
+    def _push(
+        self, state: _MirrorState, generation: FileGeneration, tick: TickCallback, writing: OpenInodeLister, killed: bool
+    ) -> list[str]:
         found, closed = self._scan()
-        changed = {path: info for path, info in found.items() if stamp(info) != state.stamps.get(path)}
+        changed = {path: info for path, info in found.items() if file_stamp(info) != state.stamps.get(path)}
         deleted = {path for path in state.stamps.keys() - found.keys() if not any(is_below(path, folder) for folder in closed)}
         if not (changed or deleted or state.index.unfinished) or (busy := writing()) is None:
             return []
         if killed:  # saved first, because storage may accept these files only later
-            state.doubtful = {path: stamp(info) for path, info in changed.items() if path.startswith(SCRIPT_TOPS)}
+            state.doubtful = {path: file_stamp(info) for path, info in changed.items() if path.startswith(SCRIPT_TOPS)}
             self._save(state)
         new, unfinished = {}, [path for path, info in changed.items() if info.st_ino in busy]
         for path in changed.keys() - unfinished:
             try:
-                new[path] = self._upload(path, changed[path], generation, state.doubtful.get(path) != stamp(changed[path]), tick)
+                new[path] = self._upload(path, changed[path], generation, state.doubtful.get(path) != file_stamp(changed[path]), tick)
             except Changed:
                 unfinished.append(path)
                 deleted = set()  # the script may have deleted an old checkpoint in favor of this one
-        new |= dict.fromkeys(deleted, Version(generation, 0))  # its time is unknown, so another node's write in this generation wins
-        index = Index(generation, state.index.versions | new, sorted(unfinished))
+        new |= dict.fromkeys(deleted, FileVersion(generation, 0))  # its time is unknown, so another node's write in this generation wins
+        index = MirrorIndex(generation, state.index.versions | new, sorted(unfinished))
         if index != state.index:
             self._commit(state, index, {path: changed.get(path) for path in new})
         return unfinished
 
-    def _upload(self, path: str, info: os.stat_result, generation: Generation, whole: bool, tick: Tick) -> Version:
+    def _upload(self, path: str, info: os.stat_result, generation: FileGeneration, whole: bool, tick: TickCallback) -> FileVersion:
         if stat.S_ISLNK(info.st_mode):
-            folder, link = locate(self._root, path)
+            folder, link = locate_file(self._root, path)
             with folder.entered() as handle:
-                return Version(generation, info.st_ctime_ns, link=os.readlink(link, dir_fd=handle))
+                return FileVersion(generation, info.st_ctime_ns, link=os.readlink(link, dir_fd=handle))
         name = uuid.uuid4().hex
         size, xxh3 = files_folder(self._url).child(DATA).write(name, read_unchanged(self._root, path, info, tick))
-        return Version(generation, info.st_ctime_ns, name, size, xxh3, info.st_mode & 0o777, whole=whole)
+        return FileVersion(generation, info.st_ctime_ns, name, size, xxh3, info.st_mode & 0o777, whole=whole)
 
-    def _commit(self, state: _State, index: Index, copied: dict[str, os.stat_result | None]) -> None:
+    def _commit(self, state: _MirrorState, index: MirrorIndex, copied: dict[str, os.stat_result | None]) -> None:
         """Make new versions visible, then remove this node's older ones."""
         files = files_folder(self._url)
         files.write(state.name, [index.dumps()])
@@ -133,14 +148,18 @@ class Mirror:
         for name in replaced:
             files.child(DATA).remove(name)
 
-    def _pull(self, state: _State, tick: Tick, tops: Collection[str]) -> None:
+    def _pull(self, state: _MirrorState, tick: TickCallback, tops: Collection[str]) -> None:
         indexes = read_indexes(files_folder(self._url))
-        latest = newest(indexes)
+        latest = find_newest_versions(indexes)
         wanted = {p: version for p, version in latest.items() if version != state.versions.get(p) and any(is_below(p, top) for top in tops)}
         if cut := [path for path, version in wanted.items() if not version.whole]:
-            self._say(f"these files may be incomplete, because ranks were killed while or just after they wrote them: {show_names(cut)}")
+            self._say(
+                f"these files may be incomplete, because ranks were killed while or just after they wrote them: {format_file_names(cut)}"
+            )
         if lost := {p for one in indexes for p in one.unfinished if p not in latest or latest[p].generation <= one.generation}:
-            self._say(f"these files are older or missing, because their node was lost while they were being written: {show_names(lost)}")
+            self._say(
+                f"these files are older or missing, because their node was lost while they were being written: {format_file_names(lost)}"
+            )
         try:
             for path in sorted(wanted, key=lambda path: bool(wanted[path].data or wanted[path].link)):  # deletions first
                 tick()
@@ -148,10 +167,10 @@ class Mirror:
         finally:
             self._save(state)
 
-    def _restore(self, path: str, version: Version, tick: Tick) -> os.stat_result | None:
-        folder, name = locate(self._root, path)
+    def _restore(self, path: str, version: FileVersion, tick: TickCallback) -> os.stat_result | None:
+        folder, name = locate_file(self._root, path)
         if version.data is None and version.link is None:
-            if any(found == path for found, _ in walk(self._root, path)):
+            if any(found == path for found, _ in walk_files(self._root, path)):
                 folder.remove(name)
                 self._remove_empty(Path(path).parent)
             return None
@@ -164,14 +183,14 @@ class Mirror:
             os.replace(INCOMING, name, src_dir_fd=source, dst_dir_fd=target)
         return folder.stat(name)
 
-    def _receive(self, path: str, version: Version, tick: Tick) -> None:
+    def _receive(self, path: str, version: FileVersion, tick: TickCallback) -> None:
         self._root.remove(INCOMING)
         if version.link is not None:
             with self._root.entered() as home:
                 os.symlink(version.link, INCOMING, dir_fd=home)
             return
         chunks = files_folder(self._url).child(DATA).read(str(version.data))
-        if self._root.write(INCOMING, _ticking(chunks, tick)) != (version.bytes, version.xxh3):
+        if self._root.write(INCOMING, _tick_per_chunk(chunks, tick)) != (version.bytes, version.xxh3):
             raise StateError(f"the copy of {path} in {self._url}/{FOLDER}/{DATA}/{version.data} does not match its checksum")
         with self._root.open(INCOMING) as file:
             os.chmod(file.fileno(), version.mode & 0o777 | 0o600)
@@ -187,12 +206,15 @@ class Mirror:
 
     def _scan(self) -> tuple[dict[str, os.stat_result], list[str]]:
         """Return the files to mirror, and the folders that we cannot look into."""
-        found = {path: info for top in TOPS for path, info in walk(self._root, top) if not is_transient(path)}
+        found = {path: info for top in TOPS for path, info in walk_files(self._root, top) if not is_transient(path)}
         if closed := [path for path, info in found.items() if stat.S_ISDIR(info.st_mode)]:
-            self._say(f"these folders stay on their node, because they are mount points, unreadable or too deep: {show_names(closed)}")
+            self._say(
+                f"these folders stay on their node, because they are mount points, unreadable or too deep: {format_file_names(closed)}"
+            )
         if odd := [path for path in found if not is_plain_path(path)]:
             self._say(
-                f"these files stay on their node, because their names have a backslash or invalid UTF-8: {show_names(map(repr, odd))}"
+                "these files stay on their node, because their names have a backslash or invalid UTF-8: "
+                f"{format_file_names(map(repr, odd))}"
             )
         files = {
             path: info
@@ -202,27 +224,27 @@ class Mirror:
         return files, closed
 
     @contextlib.contextmanager
-    def _locked(self) -> Iterator[_State]:
+    def _locked(self) -> Iterator[_MirrorState]:
         with self._root.open("mirror.lock", "ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if self.is_new:  # all files so far come from the bundle
                 files, _ = self._scan()
-                self._save(_State(stamps={path: stamp(info) for path, info in files.items()}))
+                self._save(_MirrorState(stamps={path: file_stamp(info) for path, info in files.items()}))
             yield _STATE.validate_json(b"".join(self._root.read(STATE)))
 
-    def _save(self, state: _State) -> None:
+    def _save(self, state: _MirrorState) -> None:
         self._root.write(STATE, [_STATE.dump_json(state)], make_folder=False)  # the job's end may have removed the folder
 
 
-def _note(state: _State, path: str, version: Version, info: os.stat_result | None) -> None:
+def _note(state: _MirrorState, path: str, version: FileVersion, info: os.stat_result | None) -> None:
     state.versions[path] = version
     if info is None:
         state.stamps.pop(path, None)
     else:
-        state.stamps[path] = stamp(info)
+        state.stamps[path] = file_stamp(info)
 
 
-def _ticking(chunks: Iterator[bytes], tick: Tick) -> Iterator[bytes]:
+def _tick_per_chunk(chunks: Iterator[bytes], tick: TickCallback) -> Iterator[bytes]:
     for chunk in chunks:
         tick()
         yield chunk

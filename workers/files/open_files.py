@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections.abc import Iterable
 
-from workers.storage.folders import open_folder, read_small
+from workers.storage.folders import open_folder, read_small_file
 
 WRITING = "writing"
 
@@ -33,5 +33,5 @@ class OpenFileLists:
         names: set[str] = set()
         for file in self._folder.files():
             with contextlib.suppress(FileNotFoundError):
-                names |= among.intersection(os.fsdecode(read_small(self._folder, file.name)).split("\0"))
+                names |= among.intersection(os.fsdecode(read_small_file(self._folder, file.name)).split("\0"))
         return names

@@ -20,9 +20,9 @@ from keepstep.state.tree import StateError
 from workers.contract.group_spec import GroupSpec
 from workers.files.json_entries import FLAT_OBJECT, split_entries
 from workers.files.script_files import ScriptFiles
-from workers.files.tree import MAX_DEPTH, Tick, is_below, locate
-from workers.storage.folders import Readable, open_folder
-from workers.storage.owner import FolderOwner, check
+from workers.files.tree import MAX_DEPTH, TickCallback, is_below, locate_file
+from workers.storage.folders import ReadableFolder, open_folder
+from workers.storage.owner import FolderOwner, check_ownership
 
 FOLDER = "outputs"
 MANIFEST_BYTES = 64 << 20
@@ -42,12 +42,12 @@ _OPENING = rb'\s*\{\s*"files"\s*:\s*\['
 _CLOSING = rb"\s*\]\s*\}\s*+\Z"
 
 
-class BadOutput(Exception):
+class BadOutputError(Exception):
     """The script did not leave what ``outputs`` names."""
 
 
 @dataclass
-class Output:
+class OutputListing:
     """What a node has of one output. Paths are as the script sees them."""
 
     files: dict[str, tuple[str, os.stat_result]] = field(default_factory=dict)  # by path: the real one in the job's folder, and its facts
@@ -55,15 +55,17 @@ class Output:
     has_links: bool = False
 
 
-def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: Tick) -> list[str]:
+def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallback) -> list[str]:
     """Copy all outputs to storage, and return the paths left out. Raises BadOutput, Fenced, StorageFull, and the errors of storage."""
     found = list_outputs(spec, home)
     for name, output in found.items():
         if not (output.files or output.has_links):
-            raise BadOutput(f"outputs.{name}: {spec.outputs[name]} is missing, empty, or not a file. Write it there, or correct the path")
+            raise BadOutputError(
+                f"outputs.{name}: {spec.outputs[name]} is missing, empty, or not a file. Write it there, or correct the path"
+            )
     outputs, owner = open_folder(spec.storage_url).child(FOLDER), FolderOwner(spec.job_id, spec.attempt, generation)
     for name, output in found.items():
-        check(spec.storage_url, owner)
+        check_ownership(spec.storage_url, owner)
         tick()  # if storage has stalled, a later try may have stored it all
         outputs.remove(f"{name}.json")
         tick()
@@ -71,21 +73,21 @@ def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: Tick) -> l
         stored = []
         for path, (source, info) in sorted(output.files.items()):
             inside = path[len(spec.outputs[name]) + 1 :] or os.path.basename(path)
-            folder, base = locate(outputs.child(name), inside)
+            folder, base = locate_file(outputs.child(name), inside)
             stored.append(OutputFile(inside, *folder.write(base, ScriptFiles(home).read(source, info, tick))))
         tick()
-        check(spec.storage_url, owner)
+        check_ownership(spec.storage_url, owner)
         outputs.write(f"{name}.json", [_MANIFEST.dump_json({"files": stored})])
     return [path for output in found.values() for path in output.left_out]
 
 
-def list_outputs(spec: GroupSpec, home: Path) -> dict[str, Output]:
+def list_outputs(spec: GroupSpec, home: Path) -> dict[str, OutputListing]:
     """Return what this node has of each output. Raises BadOutput, OSError."""
     return {name: _list_output(ScriptFiles(home), name, top) for name, top in spec.outputs.items()}
 
 
-def _list_output(files: ScriptFiles, name: str, top: str) -> Output:
-    output = Output()
+def _list_output(files: ScriptFiles, name: str, top: str) -> OutputListing:
+    output = OutputListing()
     pending: list[tuple[str, tuple[str, ...]]] = [(top, ())]  # a path, and the links that lead to it
     room = MAX_FILES
     while pending:
@@ -97,7 +99,7 @@ def _list_output(files: ScriptFiles, name: str, top: str) -> Output:
         entries = {} if target is None or is_circular or room < 0 else dict(files.walk(target))
         problem = _find_problem(path, entries, room)
         if problem and not links:
-            raise BadOutput(f"outputs.{name}: {problem}")
+            raise BadOutputError(f"outputs.{name}: {problem}")
         room -= len(entries)
         if problem or not entries:
             output.left_out.append(path)
@@ -125,12 +127,12 @@ def _find_problem(top: str, entries: dict[str, os.stat_result], room: int) -> st
     return None
 
 
-def read_manifest(outputs: Readable, name: str) -> list[OutputFile]:
+def read_manifest(outputs: ReadableFolder, name: str) -> list[OutputFile]:
     """Return the files of an output; empty if it is not stored. Raises StateError if its manifest is damaged, OSError."""
     return list(stream_manifest(outputs, name))
 
 
-def stream_manifest(outputs: Readable, name: str) -> Iterator[OutputFile]:
+def stream_manifest(outputs: ReadableFolder, name: str) -> Iterator[OutputFile]:
     """Do the same as ``read_manifest``, with one file in memory at a time."""
     size = 0
     try:

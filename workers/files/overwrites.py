@@ -17,8 +17,18 @@ from itertools import islice
 from pathlib import Path
 
 from keepstep.reasons import EventReason
-from workers.files.script_files import GB, KEPT, OUTSIDE, SCRIPT_TOPS, ScriptFiles, describe_limit, is_transient, show_name, show_names
-from workers.files.tree import Changed, Tick, is_below
+from workers.files.script_files import (
+    GB,
+    KEPT,
+    OUTSIDE,
+    SCRIPT_TOPS,
+    ScriptFiles,
+    describe_limit,
+    format_file_name,
+    format_file_names,
+    is_transient,
+)
+from workers.files.tree import Changed, TickCallback, is_below
 from workers.storage.confinement import find_root
 from workers.storage.folders import CHUNK
 
@@ -29,7 +39,7 @@ MAX_SEARCHED_OUTSIDE = 5000  # such a folder may be a dataset
 QUICK_BYTES = 16 << 20  # even a fast recovery waits for these
 SMALL_BYTES = 1 << 20  # up to this size, the newest file is copied first, because it is most likely a log
 TAIL_BYTES = 1 << 20  # compared while ranks run, because a log changes all the time
-Say = Callable[[str, EventReason], None]
+EventCallback = Callable[[str, EventReason], None]
 
 
 def select_newest(files: Mapping[str, os.stat_result], room: int) -> list[str]:
@@ -48,7 +58,12 @@ class OverwriteGuard:
     ``is_routine``: whether the script would also have replaced that file without a restart. Its copy is kept without an event."""
 
     def __init__(
-        self, files: ScriptFiles, generation: int, keep_gb: float, say: Say, is_routine: Callable[[str], bool] = lambda name: False
+        self,
+        files: ScriptFiles,
+        generation: int,
+        keep_gb: float,
+        say: EventCallback,
+        is_routine: Callable[[str], bool] = lambda name: False,
     ) -> None:
         self._files, self._generation, self._keep_gb, self._say = files, generation, keep_gb, say
         self._top = f"{HELD}/{generation}"
@@ -56,7 +71,7 @@ class OverwriteGuard:
         self.has_copies = False
         self.places: set[str] = set()  # outside the job's folder, and searched to their end
 
-    def hold(self, places: Iterable[str], tick: Tick, before_slow_copy: Callable[[], None] = lambda: None) -> None:
+    def hold(self, places: Iterable[str], tick: TickCallback, before_slow_copy: Callable[[], None] = lambda: None) -> None:
         """Copy what the job has written in its own folders and in ``places``."""
         self._take_over(tick)
         self.places = set(places)
@@ -76,21 +91,23 @@ class OverwriteGuard:
             except (Changed, PermissionError):
                 missed.add(name)
         if missed:
-            text = f"these files have no copy from before the restart, because they changed first or are private: {show_names(missed)}"
+            text = (
+                f"these files have no copy from before the restart, because they changed first or are private: {format_file_names(missed)}"
+            )
             self._say(text, EventReason.RECORD_INCOMPLETE)
 
     def describe_reach(self) -> str:
-        places = ", ".join(filter(None, ("its working directory", "KEEPSTEP_CHECKPOINT_DIR", show_names(self.places))))
+        places = ", ".join(filter(None, ("its working directory", "KEEPSTEP_CHECKPOINT_DIR", format_file_names(self.places))))
         remedy = "Save in one of these"
         if self._files.reaches_outside:
             remedy += f", or put your folder's absolute path in `env`. It may have up to {MAX_SEARCHED_OUTSIDE} files"
         return f"if the restarted script overwrites its files, kept/ gets the old ones only from these places: {places}. {remedy}"
 
-    def keep_overwritten(self, tick: Tick, thorough: bool = False) -> None:
+    def keep_overwritten(self, tick: TickCallback, thorough: bool = False) -> None:
         """Give the user the copies of files that have lost bytes. Unless ``thorough``, compare only the end of a large copy."""
         self._keep([name for name, copy in self._list_held().items() if not self._has_survived(name, copy, tick, thorough)])
 
-    def release(self, tick: Tick) -> None:
+    def release(self, tick: TickCallback) -> None:
         """Remove the copies that were not needed. Call it when no restart follows."""
         self.keep_overwritten(tick, thorough=True)
         with contextlib.suppress(FileNotFoundError):
@@ -98,7 +115,7 @@ class OverwriteGuard:
         self._files.remove(f"{self._top}.released")
         self.has_copies = False
 
-    def _take_over(self, tick: Tick) -> None:
+    def _take_over(self, tick: TickCallback) -> None:
         for name in self._files.root.child(HELD).folders():
             if not name.isdecimal():
                 self._files.remove(f"{HELD}/{name}")
@@ -111,7 +128,7 @@ class OverwriteGuard:
             elif int(name) < self._generation:
                 earlier.release(tick)
 
-    def _list_written(self, top: str, tick: Tick) -> Iterator[tuple[str, os.stat_result]]:
+    def _list_written(self, top: str, tick: TickCallback) -> Iterator[tuple[str, os.stat_result]]:
         is_from_job = self._files.make_written_test(top)
         found = self._files.walk(top)
         limit = MAX_SEARCHED_OUTSIDE if is_below(top, OUTSIDE) else MAX_SEARCHED
@@ -125,7 +142,7 @@ class OverwriteGuard:
         if is_below(top, OUTSIDE):
             self.places.discard(top)
         else:
-            text = f"{show_name(top)} has over {limit} files, so a restart may overwrite some without a copy. Move data to `inputs`"
+            text = f"{format_file_name(top)} has over {limit} files, so a restart may overwrite some without a copy. Move data to `inputs`"
             self._say(text, EventReason.RECORD_INCOMPLETE)
 
     def _list_held(self) -> dict[str, os.stat_result]:
@@ -142,19 +159,22 @@ class OverwriteGuard:
                 self._files.remove(f"{self._top}/{name}")
         if left_out:
             limits = f"Copies are limited to {MAX_FILES} files, {describe_limit(self._keep_gb)}"
-            text = f"these files are lost if the restarted script overwrites them: {show_names(left_out)}. {limits}. Download what you need"
+            text = (
+                f"these files are lost if the restarted script overwrites them: {format_file_names(left_out)}. {limits}. "
+                "Download what you need"
+            )
             self._say(text, EventReason.RECORD_INCOMPLETE)
         return chosen
 
-    def _copy(self, name: str, info: os.stat_result, earlier: os.stat_result | None, tick: Tick) -> None:
+    def _copy(self, name: str, info: os.stat_result, earlier: os.stat_result | None, tick: TickCallback) -> None:
         if is_below(name, OUTSIDE) and not info.st_mode & (stat.S_IRGRP | stat.S_IROTH):
-            raise PermissionError(f"{show_name(name)} is private")  # the whole project could download the copy
+            raise PermissionError(f"{format_file_name(name)} is private")  # the whole project could download the copy
         if earlier and not self._has_survived(name, earlier, tick, thorough=True):
             self._keep([name])
         with self._files.creating(f"{self._top}/{name}") as temporary:
             self._files.write(temporary, self._files.read(name, info, tick), info.st_mtime_ns, durable=info.st_size > QUICK_BYTES)
 
-    def _has_survived(self, name: str, copy: os.stat_result, tick: Tick, thorough: bool) -> bool:
+    def _has_survived(self, name: str, copy: os.stat_result, tick: TickCallback, thorough: bool) -> bool:
         """Return whether a file still begins with the bytes of its copy."""
         tick()
         info = self._files.stat(name)
@@ -180,7 +200,10 @@ class OverwriteGuard:
                 if not self._is_routine(name):
                     kept.append(target)
         if kept:
-            text = f"the script replaced or deleted files from before its restart. `keepstep download` has the old ones: {show_names(kept)}"
+            text = (
+                "the script replaced or deleted files from before its restart. "
+                f"`keepstep download` has the old ones: {format_file_names(kept)}"
+            )
             self._say(text, EventReason.FILES_KEPT)
 
 

@@ -20,16 +20,16 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from keepstep.common.file_formats import is_whole
+from keepstep.common.file_formats import is_complete_file
 from keepstep.common.validation.file_paths import is_plain_path
 from keepstep.reasons import EventReason
 from keepstep.state.tree import StateError
 from workers.contract.group_spec import SAVED_PREFIX
-from workers.files.checkpoint_rules import OwnCheckpoint, find_gap, sort_newest_first
-from workers.files.overwrites import MAX_SEARCHED, Say
-from workers.files.script_files import BACKUP, KEPT, OUTSIDE, SCRIPT_TOPS, ScriptFiles, show_name
-from workers.files.tree import Changed, Tick, is_below
-from workers.storage.folders import read_small
+from workers.files.checkpoint_rules import ScriptCheckpoint, find_gap, sort_newest_first
+from workers.files.overwrites import MAX_SEARCHED, EventCallback
+from workers.files.script_files import BACKUP, KEPT, OUTSIDE, SCRIPT_TOPS, ScriptFiles, format_file_name
+from workers.files.tree import Changed, TickCallback, is_below
+from workers.storage.folders import read_small_file
 from workers.system.processes import inodes_being_written
 
 DELETED = f"{KEPT}/deleted"
@@ -40,54 +40,54 @@ QUIET_S = 30.0  # without a change, before we move one that another job may be w
 
 
 @dataclass(frozen=True)
-class _Record:
+class _ResumeRecord:
     when: str
-    backup: OwnCheckpoint | None = None
+    backup: ScriptCheckpoint | None = None
     settled: str | None = None  # a fingerprint
     has_started: bool = False  # a retry needs its parent no more
     foreign: tuple[str, ...] = ()  # fingerprints of the torn ones outside that were there before the job
-    suspect: OwnCheckpoint | None = None
+    suspect: ScriptCheckpoint | None = None
     logs: tuple[str, ...] = ()
 
 
-_RECORD = TypeAdapter(_Record)
+_RECORD = TypeAdapter(_ResumeRecord)
 
 
 @dataclass
-class Choice:
-    checkpoint: OwnCheckpoint | None = None
-    fallback: OwnCheckpoint | None = None  # the one before, if ``checkpoint`` is doubtful
-    torn: list[tuple[OwnCheckpoint, str]] = field(default_factory=list)  # the newer ones, each with the reason
+class ResumeChoice:
+    checkpoint: ScriptCheckpoint | None = None
+    fallback: ScriptCheckpoint | None = None  # the one before, if ``checkpoint`` is doubtful
+    torn: list[tuple[ScriptCheckpoint, str]] = field(default_factory=list)  # the newer ones, each with the reason
 
     @property
     def is_doubtful(self) -> bool:
         return self.fallback is not None
 
 
-class OwnCheckpoints:
+class ScriptCheckpoints:
     """The matches of the pattern ``when`` in one job. All methods block, and raise OSError."""
 
-    def __init__(self, files: ScriptFiles, when: str, say: Say) -> None:
+    def __init__(self, files: ScriptFiles, when: str, say: EventCallback) -> None:
         self.files, self.when, self.say = files, when, say
         self._base = files.home / ("saved" if when.startswith(SAVED_PREFIX) else "work")
-        self.record = _Record(when)
+        self.record = _ResumeRecord(when)
         with contextlib.suppress(FileNotFoundError, ValueError, StateError):
-            stored = _RECORD.validate_json(read_small(files.root.child(BACKUP), RECORD, RECORD_BYTES))
+            stored = _RECORD.validate_json(read_small_file(files.root.child(BACKUP), RECORD, RECORD_BYTES))
             if stored.when == when:  # a retry may have changed it
                 self.record = stored
 
-    def save(self, record: _Record) -> None:
+    def save(self, record: _ResumeRecord) -> None:
         if record != self.record:
             self.files.root.child(BACKUP).write(RECORD, [_RECORD.dump_json(record)])
             self.record = record
 
-    def format_path(self, checkpoint: OwnCheckpoint) -> str:
+    def format_path(self, checkpoint: ScriptCheckpoint) -> str:
         """Return the value of ``{newest}``."""
         if self.files.resolve(self._base / checkpoint.path) != checkpoint.name:  # a link that leads to a torn one by now
-            return str(self.files.home / show_name(checkpoint.name))
+            return str(self.files.home / format_file_name(checkpoint.name))
         return str(self._base / checkpoint.path) if self.when.startswith(SAVED_PREFIX) else checkpoint.path
 
-    def list_all(self, tick: Tick) -> list[OwnCheckpoint]:
+    def list_all(self, tick: TickCallback) -> list[ScriptCheckpoint]:
         """Return the matches and the backup, the newest first."""
         matches = {one.name: one for one in self._list_matches(tick)}
         found = list(matches.values())
@@ -96,7 +96,7 @@ class OwnCheckpoints:
             found.append(backup)
         return sort_newest_first(found)
 
-    def _list_matches(self, tick: Tick) -> Iterator[OwnCheckpoint]:
+    def _list_matches(self, tick: TickCallback) -> Iterator[ScriptCheckpoint]:
         pattern = Path(self.when.removeprefix(SAVED_PREFIX))
         is_written = self.files.make_written_test()
         for match in (self._base / pattern.anchor).glob(str(pattern).lstrip("/")):
@@ -109,51 +109,51 @@ class OwnCheckpoints:
             found = {file: info for file, info in islice(self.files.walk(name), MAX_SEARCHED) if stat.S_ISREG(info.st_mode)}
             files = {file.removeprefix(name): (info.st_size, info.st_mtime_ns) for file, info in found.items()}
             times = [info.st_mtime_ns for info in found.values() or [top] if is_written(info) or is_below(name, OUTSIDE)]
-            yield OwnCheckpoint(path, name, name, files, max(times, default=0)).split_logs(self.record.logs)
+            yield ScriptCheckpoint(path, name, name, files, max(times, default=0)).split_logs(self.record.logs)
 
-    def _has_backup(self, backup: OwnCheckpoint) -> bool:
+    def _has_backup(self, backup: ScriptCheckpoint) -> bool:
         """The job can write the record, and a lost node may have stored only a part of the files."""
         if not (is_plain_path(backup.stored_at) and is_plain_path(backup.name) and is_below(backup.stored_at, BACKUP)):
             return False
         sizes = {file.removeprefix(backup.stored_at): info.st_size for file, info in self.files.walk(backup.stored_at)}
         return sizes == {file: size for file, (size, _) in backup.all_files.items()}
 
-    def inspect(self, checkpoint: OwnCheckpoint, tick: Tick) -> tuple[str | None, list[str]]:
+    def inspect(self, checkpoint: ScriptCheckpoint, tick: TickCallback) -> tuple[str | None, list[str]]:
         """Return why it is certainly torn, and the files whose format cannot tell."""
         unverified = []
         for file in checkpoint.files:
             tick()
             with self.files.open(checkpoint.stored_at + file) as opened:
-                whole = is_whole(opened, checkpoint.name + file)
+                whole = is_complete_file(opened, checkpoint.name + file)
             if whole is None:
                 unverified.append(file)
             elif not whole:
                 return f"{file.lstrip('/') or 'it'} is cut short", []
         return None if checkpoint.bytes else "it is empty", unverified
 
-    def choose(self, rejected: str | None, tick: Tick) -> Choice:
+    def choose(self, rejected: str | None, tick: TickCallback) -> ResumeChoice:
         """Find the newest whole checkpoint, and change nothing. ``rejected``: the fingerprint of one on which the script has failed."""
         found = self.list_all(tick)
-        torn: list[tuple[OwnCheckpoint, str]] = []
+        torn: list[tuple[ScriptCheckpoint, str]] = []
         newest, unverified = self._find_intact(found, torn, tick)
         if newest is None:
             may_hold_several = found and found[0].is_folder and found[0].bytes and not glob.has_magic(self.when)
-            return Choice(found[0]) if may_hold_several else Choice(torn=torn)
+            return ResumeChoice(found[0]) if may_hold_several else ResumeChoice(torn=torn)
         was_last_written = all(one.name == newest.name for one, _ in torn)
         is_settled = newest.fingerprint == self.record.settled or not newest.written_ns
         if is_settled or not was_last_written or not (newest.is_folder or unverified):
-            return Choice(newest, torn=torn)
+            return ResumeChoice(newest, torn=torn)
         older = found[len(torn) + 1 :]
-        between: list[tuple[OwnCheckpoint, str]] = []
+        between: list[tuple[ScriptCheckpoint, str]] = []
         fallback, _ = self._find_intact([one for one in older if not one.is_part_of(newest)], between, tick)
         suspicion = "the script failed on it twice" if newest.fingerprint == rejected else find_gap(newest, older, unverified)
         if suspicion and fallback:  # a suspicion alone never makes a job start over
-            return Choice(fallback, torn=[*torn, (newest, suspicion), *between])
-        return Choice(newest, fallback, torn)
+            return ResumeChoice(fallback, torn=[*torn, (newest, suspicion), *between])
+        return ResumeChoice(newest, fallback, torn)
 
     def _find_intact(
-        self, found: Sequence[OwnCheckpoint], torn: list[tuple[OwnCheckpoint, str]], tick: Tick
-    ) -> tuple[OwnCheckpoint | None, list[str]]:
+        self, found: Sequence[ScriptCheckpoint], torn: list[tuple[ScriptCheckpoint, str]], tick: TickCallback
+    ) -> tuple[ScriptCheckpoint | None, list[str]]:
         """Return the first that is not certainly torn, with its unverified files. Add those before it to ``torn``."""
         for one in found:
             problem, unverified = self.inspect(one, tick)
@@ -162,7 +162,7 @@ class OwnCheckpoints:
             torn.append((one, problem))
         return None, []
 
-    def prepare(self, generation: int, rejected: str | None, tick: Tick) -> Choice:
+    def prepare(self, generation: int, rejected: str | None, tick: TickCallback) -> ResumeChoice:
         """Make the newest whole checkpoint the newest match, because a script may look for it by itself."""
         self.return_suspect(tick)  # its agent may have died
         before = list(self._list_matches(tick))
@@ -188,7 +188,7 @@ class OwnCheckpoints:
         self.save(replace(self.record, settled=settled, has_started=True))
         return choice
 
-    def _clear_away(self, torn: OwnCheckpoint, is_suspect: bool, tick: Tick) -> str:
+    def _clear_away(self, torn: ScriptCheckpoint, is_suspect: bool, tick: TickCallback) -> str:
         """Move it aside if it is this job's. Return the end of the message."""
         if not torn.written_ns or torn.fingerprint in self.record.foreign:
             return ""
@@ -197,16 +197,16 @@ class OwnCheckpoints:
         target = self._set_aside(torn.name, "torn")
         if is_suspect:
             self.save(replace(self.record, suspect=replace(torn, stored_at=target)))
-        return f". KeepStep moved it to {show_name(target)}"
+        return f". KeepStep moved it to {format_file_name(target)}"
 
-    def _has_other_writer(self, match: OwnCheckpoint, tick: Tick) -> bool:
+    def _has_other_writer(self, match: ScriptCheckpoint, tick: TickCallback) -> bool:
         """Call it while no rank runs. A writer on another machine shows only by its changes, so this may take ``QUIET_S``."""
         if not is_below(match.name, OUTSIDE):
             return False
         deadline = time.monotonic() + QUIET_S - max(0.0, time.time() - match.written_ns / 1e9)
         while match in self._list_matches(tick):
             busy = inodes_being_written([int(pid) for pid in os.listdir("/proc") if pid.isdecimal()])
-            if any(path.is_relative_to(show_name(match.name)) for path in busy.values()):
+            if any(path.is_relative_to(format_file_name(match.name)) for path in busy.values()):
                 break
             if time.monotonic() >= deadline:
                 return False
@@ -214,7 +214,7 @@ class OwnCheckpoints:
             time.sleep(QUIET_S / 30)
         return True
 
-    def return_suspect(self, tick: Tick) -> None:
+    def return_suspect(self, tick: TickCallback) -> None:
         """Put the suspect back, unless the script has saved since. Call it while no rank runs."""
         if (suspect := self.record.suspect) is None:
             return
@@ -228,11 +228,11 @@ class OwnCheckpoints:
             text = f"KeepStep put {suspect.path} back, because the script made no progress from the checkpoint before it either"
             self.say(f"{text}. If it fails on both, check restart.resume.args", EventReason.RESTORING)
         elif is_valid and self.files.stat(suspect.stored_at):
-            text = f"{suspect.path} may be whole, but it stays at {show_name(suspect.stored_at)}, because the script has saved since"
+            text = f"{suspect.path} may be whole, but it stays at {format_file_name(suspect.stored_at)}, because the script has saved since"
             self.say(text, EventReason.FILES_KEPT)
         self.save(replace(self.record, suspect=None))
 
-    def inherit(self, parent: OwnCheckpoints, tick: Tick) -> OwnCheckpoint | None:
+    def inherit(self, parent: ScriptCheckpoints, tick: TickCallback) -> ScriptCheckpoint | None:
         """Copy the newest whole checkpoint of the job that this one retries, and return it. That job's files stay as they are."""
         choice = parent.choose(None, tick)
         chosen = choice.checkpoint
@@ -248,23 +248,23 @@ class OwnCheckpoints:
         self.save(replace(self.record, settled=None if choice.is_doubtful else replace(chosen, name=name).fingerprint))
         return chosen
 
-    def _install(self, source: ScriptFiles, checkpoint: OwnCheckpoint, name: str, tick: Tick) -> None:
+    def _install(self, source: ScriptFiles, checkpoint: ScriptCheckpoint, name: str, tick: TickCallback) -> None:
         if any(one.name == name and self._has_other_writer(one, tick) for one in self._list_matches(tick)):
             raise Changed(f"another process is writing {checkpoint.path}. {_OWN_FOLDER}")
         with self.files.creating(name) as temporary:
             self._copy(source, checkpoint, temporary, tick)
             if self.files.stat(name):
-                where = show_name(self._set_aside(name, "replaced"))
+                where = format_file_name(self._set_aside(name, "replaced"))
                 self.say(f"KeepStep moved {checkpoint.path} to {where}, to make room for a newer or whole one", EventReason.FILES_KEPT)
 
-    def back_up(self, source: ScriptFiles, checkpoint: OwnCheckpoint, tick: Tick) -> None:
+    def back_up(self, source: ScriptFiles, checkpoint: ScriptCheckpoint, tick: TickCallback) -> None:
         folder = f"{BACKUP}/{uuid.uuid4().hex}"
         with self.files.creating(folder) as temporary:
             self._copy(source, checkpoint, f"{temporary}/copy", tick)
             tick()
         self.replace_backup(replace(checkpoint, stored_at=f"{folder}/copy"))
 
-    def _copy(self, source: ScriptFiles, checkpoint: OwnCheckpoint, target: str, tick: Tick) -> None:
+    def _copy(self, source: ScriptFiles, checkpoint: ScriptCheckpoint, target: str, tick: TickCallback) -> None:
         """Raises Changed too."""
         for file, (size, written_ns) in checkpoint.files.items():
             info = source.stat(checkpoint.stored_at + file)
@@ -283,7 +283,7 @@ class OwnCheckpoints:
         self.files.move(name, target)
         return target
 
-    def retire_backup(self, backup: OwnCheckpoint) -> None:
+    def retire_backup(self, backup: ScriptCheckpoint) -> None:
         """Stop resuming from the backup, but leave it to the user: it may be the last good state. It replaces the last such one."""
         self.files.remove(DELETED)
         self.files.move(backup.stored_at, f"{DELETED}/{backup.name}")
@@ -291,7 +291,7 @@ class OwnCheckpoints:
         text = f"the script deleted its checkpoint {backup.path}, so a restart will not use it. `keepstep download` has a copy in {DELETED}"
         self.say(text, EventReason.FILES_KEPT)
 
-    def replace_backup(self, backup: OwnCheckpoint | None) -> None:
+    def replace_backup(self, backup: ScriptCheckpoint | None) -> None:
         self.save(replace(self.record, backup=backup))
         for folder in self.files.root.child(BACKUP).folders():
             if not (backup and is_below(backup.stored_at, f"{BACKUP}/{folder}")):

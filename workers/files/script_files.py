@@ -14,7 +14,7 @@ from io import FileIO
 from itertools import count
 from pathlib import Path
 
-from workers.files.tree import Changed, Tick, is_below, locate, read_unchanged, walk
+from workers.files.tree import Changed, TickCallback, is_below, locate_file, read_unchanged, walk_files
 from workers.storage.folders import CHUNK, LocalFolder, Untrusted
 
 SCRIPT_TOPS = ("work", "saved")
@@ -49,31 +49,31 @@ class ScriptFiles:
         if not is_below(name, OUTSIDE):
             return self.root, name
         if not self.reaches_outside:
-            raise Untrusted(f"{show_name(name)} is outside the job's folder")
+            raise Untrusted(f"{format_file_name(name)} is outside the job's folder")
         return LocalFolder(Path("/")), name.removeprefix(f"{OUTSIDE}/")
 
     def walk(self, top: str) -> Iterator[tuple[str, os.stat_result]]:
-        """Yield all but folders at or below ``top``, like ``tree.walk``."""
+        """Yield all but folders at or below ``top``, like ``tree.walk_files``."""
         root, path = self._split(top)
-        for found, info in walk(root, path):
+        for found, info in walk_files(root, path):
             yield top + found.removeprefix(path), info
 
     def stat(self, name: str) -> os.stat_result | None:
         """Return None if it is missing or behind a link."""
         with contextlib.suppress(Untrusted):
-            folder, base = locate(*self._split(name))
+            folder, base = locate_file(*self._split(name))
             return folder.stat(base)
         return None
 
     def open(self, name: str) -> FileIO:
-        folder, base = locate(*self._split(name))
+        folder, base = locate_file(*self._split(name))
         return folder.open(base)
 
-    def read(self, name: str, listed: os.stat_result, tick: Tick) -> Iterator[bytes]:
+    def read(self, name: str, listed: os.stat_result, tick: TickCallback) -> Iterator[bytes]:
         """Raises Changed too."""
         return read_unchanged(*self._split(name), listed, tick)
 
-    def read_prefix(self, name: str, size: int, tick: Tick) -> Iterator[bytes]:
+    def read_prefix(self, name: str, size: int, tick: TickCallback) -> Iterator[bytes]:
         """Yield the first ``size`` bytes of a file that may grow. Raises Changed too."""
         with self.open(name) as file:
             while file.tell() < size:
@@ -84,7 +84,7 @@ class ScriptFiles:
 
     def write(self, name: str, chunks: Iterable[bytes], written_ns: int, durable: bool = True) -> None:
         """Write a file with the given time. The name should be a temporary one."""
-        folder, base = locate(*self._split(name))
+        folder, base = locate_file(*self._split(name))
         folder.make()
         with folder.open(base, "xb") as raw, open(raw.fileno(), "wb", closefd=False) as file:
             file.writelines(chunks)
@@ -105,8 +105,8 @@ class ScriptFiles:
             raise
 
     def move(self, name: str, new_name: str) -> None:
-        source, base = locate(*self._split(name))
-        target, new_base = locate(*self._split(new_name))
+        source, base = locate_file(*self._split(name))
+        target, new_base = locate_file(*self._split(new_name))
         target.make()
         with source.entered() as old, target.entered() as new:
             os.replace(base, new_base, src_dir_fd=old, dst_dir_fd=new)
@@ -149,13 +149,13 @@ def is_transient(name: str) -> bool:
     return "/__pycache__/" in name or "/.keepstep-part-" in name
 
 
-def show_name(name: str) -> str:
+def format_file_name(name: str) -> str:
     """Return a name for messages."""
     return name.removeprefix(OUTSIDE)
 
 
-def show_names(names: Iterable[str]) -> str:
-    shown = sorted(map(show_name, names))
+def format_file_names(names: Iterable[str]) -> str:
+    shown = sorted(map(format_file_name, names))
     return ", ".join(shown[:5]) + (f" and {len(shown) - 5} more" if len(shown) > 5 else "")
 
 

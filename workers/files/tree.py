@@ -12,25 +12,25 @@ from workers.storage.folders import LocalFolder, RemoteFolder, Untrusted
 from workers.system.memory_budget import MemoryBudget
 
 MAX_DEPTH = 100  # each folder is opened from the top, so the cost grows with the square of the depth
-Folder = TypeVar("Folder", bound=LocalFolder | RemoteFolder)
-Tick = Callable[[], None]  # called after each piece of work; it raises to cancel the rest
+FolderT = TypeVar("FolderT", bound=LocalFolder | RemoteFolder)
+TickCallback = Callable[[], None]  # called after each piece of work; it raises to cancel the rest
 
 
 def is_below(path: str, top: str) -> bool:
     return f"{path}/".startswith(f"{top}/")
 
 
-def locate(root: Folder, path: str) -> tuple[Folder, str]:
+def locate_file(root: FolderT, path: str) -> tuple[FolderT, str]:
     """Return the folder that holds ``path``, and its name there."""
     above, _, name = path.rpartition("/")
     return root.child(above) if above else root, name  # type: ignore[return-value]
 
 
-def walk(root: LocalFolder, top: str, budget: MemoryBudget | None = None) -> Iterator[tuple[str, os.stat_result]]:
+def walk_files(root: LocalFolder, top: str, budget: MemoryBudget | None = None) -> Iterator[tuple[str, os.stat_result]]:
     """Yield everything at or below ``top`` except folders. Yields nothing if a link or a file is on the way to it. Raises OSError.
 
     A folder is yielded in place of its contents if it is a mount point, unreadable, or deeper than ``MAX_DEPTH``."""
-    folder, name = locate(root, top)
+    folder, name = locate_file(root, top)
     try:
         info = folder.stat(name)
     except OSError as error:
@@ -52,7 +52,7 @@ def _walk_entry(root: LocalFolder, path: str, info: os.stat_result, budget: Memo
         yield path, info
 
 
-def stamp(info: os.stat_result) -> tuple[int, int, int]:
+def file_stamp(info: os.stat_result) -> tuple[int, int, int]:
     """Return a value that changes when a file is written or replaced."""
     return info.st_ino, info.st_size, info.st_mtime_ns
 
@@ -61,15 +61,15 @@ class Changed(OSError):
     """A file changed after it was listed."""
 
 
-def read_unchanged(root: LocalFolder, path: str, listed: os.stat_result, tick: Tick) -> Iterator[bytes]:
+def read_unchanged(root: LocalFolder, path: str, listed: os.stat_result, tick: TickCallback) -> Iterator[bytes]:
     """Yield a file in chunks. Raises Changed if it differs from when it was ``listed``, OSError."""
-    folder, name = locate(root, path)
+    folder, name = locate_file(root, path)
     try:
         with folder.open(name) as file:
             while True:
                 tick()
                 chunk = file.read(min(listed.st_size + 1, 8 << 20))
-                if stamp(os.fstat(file.fileno())) != stamp(listed):
+                if file_stamp(os.fstat(file.fileno())) != file_stamp(listed):
                     raise Changed(f"{path} changed while it was copied")
                 if not chunk:
                     return

@@ -15,8 +15,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from keepstep.accelerators.vendors import NVIDIA, Vendor, node_vendor
-from workers.health.child_client import CallFailed, Child
+from keepstep.accelerators.vendors import NVIDIA, GpuVendor, detect_vendor
+from workers.health.child_client import ChildCallError, ProbeProcess
 from workers.network.tcp_ports import PortBlock
 from workers.system.private_files import ownership_problem
 from workers.system.processes import SHM, TMP
@@ -44,7 +44,7 @@ class Finding:
         return f"{self.detail}; {self.remedy}" if self.remedy else self.detail
 
 
-class Problem(Exception):
+class AdmissionError(Exception):
     """A problem that a check found, with its remedy."""
 
     def __init__(self, detail: str, remedy: str) -> None:
@@ -56,51 +56,51 @@ def run_check(name: str, check: Callable[..., str], *arguments: Any) -> Finding:
     """Return the result of ``check(*arguments)``. A check that fails to run counts as a problem."""
     try:
         return Finding(name, True, check(*arguments))
-    except Problem as problem:
+    except AdmissionError as problem:
         return Finding(name, False, str(problem), problem.remedy)
     except Exception as error:  # whatever a file system, a driver or a cluster raises
         return Finding(name, False, f"the check failed: {type(error).__name__}: {error}", "fix that, and try again")
 
 
-def own_versions() -> dict[str, str]:
+def local_versions() -> dict[str, str]:
     """Return the versions that all machines of a cluster must share."""
     return {"KeepStep": version("keepstep"), "Ray": version("ray"), "Python": platform.python_version()}
 
 
 def check_versions(servers: Mapping[str, str]) -> str:
-    """Compare with the server's ``own_versions``."""
-    own = own_versions()
+    """Compare with the server's ``local_versions``."""
+    own = local_versions()
     if differing := [name for name in own if own[name] != servers.get(name)]:
         here = " and ".join(f"{name} {own[name]}" for name in differing)
         there = " and ".join(f"{name} {servers.get(name, 'unknown')}" for name in differing)
-        raise Problem(f"this machine has {here}, but the server has {there}", f"install {there} on this machine")
+        raise AdmissionError(f"this machine has {here}, but the server has {there}", f"install {there} on this machine")
     return ", ".join(f"{name} {number}" for name, number in own.items())
 
 
-def proven_offset(sent_at: float, their_time: float, received_at: float) -> float:
+def min_clock_offset(sent_at: float, their_time: float, received_at: float) -> float:
     """Return by how many seconds another clock is ahead at least; negative: behind. A slow answer never makes it larger."""
     return their_time - min(max(their_time, sent_at), received_at)
 
 
 def check_clock(sent_at: float, their_time: float, received_at: float) -> str:
     """Compare the clocks of node and server, on either of them. The other one has answered a request with ``their_time``."""
-    offset_s = abs(proven_offset(sent_at, their_time, received_at))
+    offset_s = abs(min_clock_offset(sent_at, their_time, received_at))
     if offset_s > MAX_CLOCK_SKEW_S:
-        raise Problem(f"this machine's clock is {offset_s:.0f} s off the server's", "run `timedatectl set-ntp true` on both")
+        raise AdmissionError(f"this machine's clock is {offset_s:.0f} s off the server's", "run `timedatectl set-ntp true` on both")
     return "the clock agrees with the server's"
 
 
 def check_shared_memory() -> str:
     for folder in (SHM, TMP):
         if (problem := ownership_problem(folder)) is not None:
-            raise Problem(*problem)
+            raise AdmissionError(*problem)
     room = shutil.disk_usage("/dev/shm")
     text = f"/dev/shm has {room.free / GIB:.1f} of {room.total / GIB:.1f} GiB free"
     if room.total < MIN_SHM:
         enlarge = "run `mount -o remount,size=50% /dev/shm`, or start the container with a larger --shm-size"
-        raise Problem(text, f"snapshots need 3 to 5 times a node's training state: {enlarge}")
+        raise AdmissionError(text, f"snapshots need 3 to 5 times a node's training state: {enlarge}")
     if room.free < room.total / 10:
-        raise Problem(text, "find what fills it with `du -sh /dev/shm/*`; keep ks-* and keepstep-*, which belong to running jobs")
+        raise AdmissionError(text, "find what fills it with `du -sh /dev/shm/*`; keep ks-* and keepstep-*, which belong to running jobs")
     return text
 
 
@@ -108,31 +108,31 @@ def check_gpus(offered: int | None = None, sysfs: Path = Path("/sys")) -> str:
     """Check that the driver serves the GPUs. ``offered``: how many the node offers to jobs; None: all that it has."""
     if offered == 0:
         return "no GPU is offered" + (", although the machine has NVIDIA GPUs" if _count_nvidia_cards(sysfs) else "")
-    if vendor := node_vendor():
+    if vendor := detect_vendor():
         return check_driver(vendor, offered)
     if cards := _count_nvidia_cards(sysfs):
         remedy = f"install the driver until `nvidia-smi` works, {WITHOUT_GPUS}"
-        raise Problem(f"this machine has NVIDIA GPUs ({cards}), but their driver is not loaded", remedy)
+        raise AdmissionError(f"this machine has NVIDIA GPUs ({cards}), but their driver is not loaded", remedy)
     return f"no driver of NVIDIA or AMD, so the offered GPUs ({offered}) are not checked" if offered else "no GPU"
 
 
-def check_driver(vendor: Vendor, offered: int | None) -> str:
+def check_driver(vendor: GpuVendor, offered: int | None) -> str:
     remedy = f"run `{'nvidia-smi' if vendor is NVIDIA else 'amd-smi list'}` as this user and fix what it reports, {WITHOUT_GPUS}"
     try:
-        with closing(Child()) as child:
+        with closing(ProbeProcess()) as child:
             child.send(f"probes.{vendor.probe}.read_gpus", True)
             reading = child.result(DRIVER_S)
-    except (OSError, CallFailed) as error:
-        raise Problem(f"the GPU driver does not answer ({error})", remedy) from None
+    except (OSError, ChildCallError) as error:
+        raise AdmissionError(f"the GPU driver does not answer ({error})", remedy) from None
     if failure := reading["driver"][""]["error"]:
-        raise Problem(f"the GPU driver does not work (NVML error {failure})", remedy)
+        raise AdmissionError(f"the GPU driver does not work (NVML error {failure})", remedy)
     gpus = reading["gpu"]
     broken = [f"GPU {index} ({gpu['error']})" for index, gpu in gpus.items() if gpu.get("error")]
     working = len(gpus) - len(broken)
     if broken and working < (offered or len(gpus)):
-        raise Problem(f"the driver cannot use {', '.join(broken)}", remedy)
+        raise AdmissionError(f"the driver cannot use {', '.join(broken)}", remedy)
     if working < (offered or 0) and not any(gpu.get("mig") for gpu in gpus.values()):
-        raise Problem(f"this machine offers {offered} GPUs, but the driver finds {working}", f"join with --gpus {working}")
+        raise AdmissionError(f"this machine offers {offered} GPUs, but the driver finds {working}", f"join with --gpus {working}")
     return f"the driver finds {working} GPU{'' if working == 1 else 's'}"
 
 
@@ -146,7 +146,7 @@ def _count_nvidia_cards(sysfs: Path) -> int:
 
 
 @contextmanager
-def listening(address: str) -> Iterator[list[int]]:
+def listen_on_test_ports(address: str) -> Iterator[list[int]]:
     """Listen at two ports, for ``check_ports`` on other machines: one as ranks choose it, and one as Ray and agents do. Raises Problem."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
@@ -154,7 +154,9 @@ def listening(address: str) -> Iterator[list[int]]:
         block.free()
         first, second = (socket.create_server((address, port), family=family, backlog=socket.SOMAXCONN) for port in (block.port, 0))
     except OSError as error:
-        raise Problem(f"this machine cannot listen at {address} ({error.strerror})", "name one of its addresses with --address") from None
+        raise AdmissionError(
+            f"this machine cannot listen at {address} ({error.strerror})", "name one of its addresses with --address"
+        ) from None
     with first, second:
         yield [first.getsockname()[1], second.getsockname()[1]]
 
@@ -166,5 +168,5 @@ def check_ports(host: str, ports: list[int], source: str = "this machine") -> st
             socket.create_connection((host, port), CONNECT_S).close()
         except OSError as error:
             remedy = "allow all TCP ports between the cluster's machines in your firewall, because Ray and ranks choose theirs at random"
-            raise Problem(f"{source} cannot connect to port {port} of {host} ({error.strerror or error})", remedy) from None
+            raise AdmissionError(f"{source} cannot connect to port {port} of {host} ({error.strerror or error})", remedy) from None
     return f"{source} reaches {host}"

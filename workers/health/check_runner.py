@@ -8,9 +8,9 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 
-from keepstep.accelerators.vendors import NVIDIA, node_vendor
+from keepstep.accelerators.vendors import NVIDIA, detect_vendor
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus
-from workers.health.child_client import CallFailed, Child
+from workers.health.child_client import ChildCallError, ProbeProcess
 from workers.health.rules import HealthConfig
 from workers.network.tcp_ports import PortBlock
 
@@ -30,17 +30,17 @@ class Rendezvous:
     gpus: int
 
 
-def agreed(first: Rendezvous, second: Rendezvous) -> Rendezvous:
+def negotiate_rendezvous(first: Rendezvous, second: Rendezvous) -> Rendezvous:
     """Return how two nodes meet, given their offers. They use as many GPUs as both can, because each GPU may have its own network card."""
     return replace(first, gpus=min(first.gpus, second.gpus) if first.host != second.host else 0)  # NCCL refuses two ranks on one GPU
 
 
-def combined(ranks: Sequence[CheckResult]) -> CheckResult:
+def combine_rank_results(ranks: Sequence[CheckResult]) -> CheckResult:
     """Return the result of an all-reduce, given those of its ranks."""
     return min(ranks, key=lambda result: _PRECEDENCE.index(result.status))
 
 
-def longest_s(config: HealthConfig) -> float:
+def checks_timeout_s(config: HealthConfig) -> float:
     """Return the seconds after which all checks of a node have a result."""
     return len(CHECKS) * (config.check_timeout_seconds + config.load_seconds)
 
@@ -56,11 +56,11 @@ class CheckRunner:
         storage: str,
         gpus: Sequence[str] = (),
         failing: Collection[str] = (),
-        killed: dict[str, Child] | None = None,
+        killed: dict[str, ProbeProcess] | None = None,
     ) -> None:
         self._killed = {} if killed is None else killed
         self._config, self._storage, self._gpus, self._failing = config, storage, gpus, failing
-        vendor = node_vendor() or NVIDIA
+        vendor = detect_vendor() or NVIDIA
         self._env = {vendor.visible: ",".join(gpus) or vendor.none_visible, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
     def run(self, level: CheckLevel) -> tuple[CheckResult, ...]:
@@ -87,7 +87,7 @@ class CheckRunner:
                     results.append(stuck)
                     continue
                 try:
-                    child = child or children.enter_context(closing(Child(self._env)))
+                    child = child or children.enter_context(closing(ProbeProcess(self._env)))
                 except OSError as error:
                     return [CheckResult("launch", CheckStatus.FAILED, f"Python cannot start: {error}")]
                 child.send("checks.suite.run", name, load_s, self._storage, len(self._gpus), name in self._failing)
@@ -106,24 +106,24 @@ class CheckRunner:
         began, limit_s = time.monotonic(), self._config.check_timeout_seconds
         with ExitStack() as stack:
             try:
-                children = [stack.enter_context(closing(Child(self._env))) for _ in ranks]
+                children = [stack.enter_context(closing(ProbeProcess(self._env))) for _ in ranks]
             except OSError as error:
                 return CheckResult(name, CheckStatus.UNKNOWN, f"Python cannot start: {error}")
             for local, (rank, child) in enumerate(zip(ranks, children, strict=True)):
                 gpu, meeting = local if rendezvous.gpus else None, (rendezvous.host, rendezvous.port)
                 # PyTorch tries twice to connect, and must give up before we do.
                 child.send("checks.torch_checks.all_reduce", meeting, rank, size, address, gpu, limit_s / 6, name in self._failing)
-            return combined([self._result(name, child, began, limit_s) for child in children])
+            return combine_rank_results([self._result(name, child, began, limit_s) for child in children])
 
     def _stuck(self, name: str) -> CheckResult | None:
         if name in self._killed and self._killed[name].alive:
             return CheckResult(name, CheckStatus.UNKNOWN, "its last run still hangs in the kernel; reboot the node if this lasts")
         return None
 
-    def _result(self, name: str, child: Child, began: float, limit_s: float) -> CheckResult:
+    def _result(self, name: str, child: ProbeProcess, began: float, limit_s: float) -> CheckResult:
         try:
             result = self._judged(name, **child.result(began + limit_s - time.monotonic()))
-        except CallFailed as error:
+        except ChildCallError as error:
             result = CheckResult(name, CheckStatus.FAILED, str(error))
         except TimeoutError:
             if not self._stuck(name):

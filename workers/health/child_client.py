@@ -13,16 +13,16 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from workers.health.signals import Reading
+from workers.health.signals import ProbeReading
 
 EXIT_S = 1.0  # a killed process that takes longer probably hangs in the kernel
 
 
-class CallFailed(Exception):
+class ChildCallError(Exception):
     """The function raised an error in the child."""
 
 
-class Child:
+class ProbeProcess:
     """A process that calls functions of this package, one at a time. It ends with its parent. Raises OSError if it cannot start."""
 
     def __init__(self, env: Mapping[str, str] | None = None) -> None:
@@ -57,7 +57,7 @@ class Child:
             self._received += data
         answer, self._received = json.loads(self._received), b""
         if "error" in answer:
-            raise CallFailed(answer["error"])
+            raise ChildCallError(answer["error"])
         return answer["result"]
 
     @property
@@ -74,17 +74,17 @@ class Child:
                 pipe.close()
 
 
-class Probe:
+class IsolatedProbe:
     """Takes readings in a child process. A slow reading arrives at a later poll. After ``timeout_s``, we kill the child."""
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._child: Child | None = None
-        self._killed: Child | None = None
+        self._child: ProbeProcess | None = None
+        self._killed: ProbeProcess | None = None
         self._asked_at: float | None = None  # monotonic; None: no call is open
         self.status: dict[str, Any] = {}  # failures and timeouts in a row, and the last error; empty before the first outcome
 
-    def read(self, wait_s: float, function: str, *arguments: Any) -> Reading:
+    def read(self, wait_s: float, function: str, *arguments: Any) -> ProbeReading:
         """Return a new reading; empty if there is none within ``wait_s`` seconds."""
         try:
             if self._asked_at is None:
@@ -93,12 +93,12 @@ class Probe:
                 wait_s = 0.0
             if self._child is None:
                 raise TimeoutError
-            reading: Reading = self._child.result(wait_s)
+            reading: ProbeReading = self._child.result(wait_s)
         except TimeoutError:
             if time.monotonic() - (self._asked_at or 0.0) >= self._timeout_s:
                 self._failed(f"no answer within {self._timeout_s:g} s", timeouts=self.status.get("timeouts", 0) + 1)
             return {}
-        except (OSError, CallFailed) as error:
+        except (OSError, ChildCallError) as error:
             self._failed(str(error), timeouts=0)
             return {}
         self._asked_at, self.status = None, {"failures": 0, "timeouts": 0, "error": ""}
@@ -107,7 +107,7 @@ class Probe:
     def _ask(self, function: str, arguments: tuple[Any, ...]) -> None:
         self._asked_at = time.monotonic()
         if self._killed is None or not self._killed.alive:  # otherwise processes that hang in the kernel would pile up
-            self._child = self._child or Child()
+            self._child = self._child or ProbeProcess()
             self._child.send(function, *arguments)
 
     def _failed(self, error: str, timeouts: int) -> None:

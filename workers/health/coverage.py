@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from workers.health.signals import Reading
+from workers.health.signals import ProbeReading
 
 WATCHED_BY = {"host": "CPU, memory and network links", "disks": "disks", "gpus": "GPUs"}  # by probe
 
 
-def list_unavailable_checks(reading: Reading, has_torch: bool) -> tuple[str, ...]:
+def list_unavailable_checks(reading: ProbeReading, has_torch: bool) -> tuple[str, ...]:
     """Return "what: why" for each check that cannot work. ``reading``: the newest values of each signal."""
     probes = {probe["name"]: probe for probe in reading.get("probe", {}).values()}
     log = probes.get("kernel", {})
@@ -30,11 +30,11 @@ def list_unavailable_checks(reading: Reading, has_torch: bool) -> tuple[str, ...
     return tuple(f"{what}: {why}" for what, why in found.items())
 
 
-def misses_gpu_faults(reading: Reading) -> bool:
+def misses_gpu_faults(reading: ProbeReading) -> bool:
     """Return whether the monitor cannot read the GPUs, or has no source of XIDs for them."""
     probes = reading.get("probe", {}).values()
     return bool(_driver_error(reading)) or any(one.get("error") and (one["name"] == "gpus" or one.get("gpus_known")) for one in probes)
 
 
-def _driver_error(reading: Reading) -> str:
+def _driver_error(reading: ProbeReading) -> str:
     return str(reading.get("driver", {}).get("", {}).get("error", ""))

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 from importlib.util import find_spec
 
 from workers.health import admission, storage_proof
-from workers.health.admission import Finding, Problem, run_check
+from workers.health.admission import AdmissionError, Finding, run_check
 from workers.health.coverage import list_unavailable_checks, misses_gpu_faults
 from workers.health.probes.devices import RealDevice
 
@@ -33,7 +33,7 @@ def check_monitoring(gpus: int | None) -> str:
     unavailable = list_unavailable_checks(device.latest, find_spec("torch") is not None)
     text = f"cannot check {'; '.join(unavailable)}" if unavailable else "all health checks can work"
     if gpus != 0 and misses_gpu_faults(device.latest):
-        raise Problem(text, "GPU faults go unseen: make sure that the driver works, and let KeepStep's user read /dev/kmsg")
+        raise AdmissionError(text, "GPU faults go unseen: make sure that the driver works, and let KeepStep's user read /dev/kmsg")
     return text
 
 
@@ -43,7 +43,7 @@ class Inspector:
 
     def listen(self, address: str) -> list[int]:
         """Return ports that stay open until this process ends."""
-        return self._listeners.enter_context(admission.listening(address))
+        return self._listeners.enter_context(admission.listen_on_test_ports(address))
 
     def examine(self, versions: Mapping[str, str], gpus: int) -> list[Finding]:
         return [run_check("versions", admission.check_versions, versions), *examine_machine(gpus)]

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from workers.contract.health import CheckResult, CheckStatus, GpuUsage, HealthAction, HealthReport, Usage
-from workers.health.monitor_state import dump, load
+from workers.health.monitor_state import dump_monitor_state, load_monitor_state
 from workers.health.tracking import renumber_gpus
 
 _WORST_FIRST = (CheckStatus.FAILED, CheckStatus.UNKNOWN, CheckStatus.PASSED, CheckStatus.SKIPPED)
@@ -30,16 +30,16 @@ def merge_reports(reports: Mapping[str, HealthReport]) -> HealthReport:
 
 def add_conditions(memory: str, others: Iterable[str]) -> str:
     """Return ``memory`` with the conditions of the ``others`` that are of the same boot."""
-    own = load(memory)
-    states = (renumber_gpus(load(other).real, own.real.slots) for other in others)
+    own = load_monitor_state(memory)
+    states = (renumber_gpus(load_monitor_state(other).real, own.real.slots) for other in others)
     onsets = {key: onset for state in states if state.boot_id == own.real.boot_id for key, onset in state.onsets.items()}
-    return dump(replace(own, real=replace(own.real, onsets=onsets | own.real.onsets)))
+    return dump_monitor_state(replace(own, real=replace(own.real, onsets=onsets | own.real.onsets)))
 
 
 def forget_inventory(memory: str) -> str:
     """Return ``memory`` for a worker with other devices, which must not miss those of its sibling."""
-    own = load(memory)
-    return dump(replace(own, real=replace(renumber_gpus(own.real, ()), inventory={})))
+    own = load_monitor_state(memory)
+    return dump_monitor_state(replace(own, real=replace(renumber_gpus(own.real, ()), inventory={})))
 
 
 def merge_checks(checks: Iterable[Sequence[CheckResult]]) -> tuple[CheckResult, ...]:

@@ -13,9 +13,9 @@ from dataclasses import dataclass, fields, replace
 from importlib.util import find_spec
 from pathlib import Path
 
-from keepstep.accelerators.vendors import NVIDIA, node_vendor
+from keepstep.accelerators.vendors import NVIDIA, detect_vendor
 from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.launcher.warm.rules import SHORT_MEMORY_PERCENT, to_start
+from keepstep.launcher.warm.rules import SHORT_MEMORY_PERCENT, choose_framework_to_warm
 from keepstep.system.free_memory import cgroup_percent
 from workers.contract.health import (
     RECORDED_MARK,
@@ -31,21 +31,21 @@ from workers.contract.health import (
 )
 from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
-from workers.health.child_client import Child
+from workers.health.child_client import ProbeProcess
 from workers.health.coverage import list_unavailable_checks
-from workers.health.monitor_state import Memory, dump, load
+from workers.health.monitor_state import MonitorState, dump_monitor_state, load_monitor_state
 from workers.health.probes.devices import IDLE_MEMORY_PERCENT, RealDevice, RecordedDevice
 from workers.health.probes.spot import SpotWatcher
-from workers.health.recording import Recording, moment
+from workers.health.recording import Recording, play_back_until
 from workers.health.rules import HealthConfig
-from workers.health.signals import Reading
+from workers.health.signals import ProbeReading
 from workers.launchers.warm_inventory import trim_launchers
 from workers.launchers.warm_launchers import FAILURES, WarmLauncher, node_folder, register_node
 from workers.network.tcp_ports import PortBlock
-from workers.system.background import Calls
+from workers.system.background import BoundedExecutor
 from workers.system.memory_limits import expire_warm_cgroups
 from workers.system.processes import SHM
-from workers.system.unix_users import of_other_users
+from workers.system.unix_users import list_user_folders
 
 _log = logging.getLogger(__name__)
 RETRY_S = 600.0  # from an import of a framework to the next
@@ -65,23 +65,26 @@ class NodeMonitor:
 
     def __init__(self, config: HealthConfig, storage: str, memory: str = "", warm: WarmPolicy | None = None) -> None:
         """``warm``: the frameworks to keep warm; None outside of Ray, and on a node that runs no jobs."""
-        self._warming, self._tending = None if warm is None else Warming(node_folder(), warm.frameworks, warm.ahead), Calls(1)
-        self._config, self._storage, self._memory = config, storage, load(memory)
+        self._warming, self._tending = (
+            None if warm is None else WarmLauncherManager(node_folder(), warm.frameworks, warm.ahead),
+            BoundedExecutor(1),
+        )
+        self._config, self._storage, self._memory = config, storage, load_monitor_state(memory)
         self._real = RealDevice(config.probe_timeout_seconds, storage)
         self._has_torch = find_spec("torch") is not None
         self._spot = SpotWatcher(config.cloud, config.metadata_url)
         self._recorded: RecordedDevice | None = None
         self._failing_checks: tuple[str, ...] = ()
-        self._killed: dict[str, Child] = {}
+        self._killed: dict[str, ProbeProcess] = {}
         self._numbers, self._lock, self._checking = itertools.count(), threading.Lock(), threading.Lock()
 
     def poll(self, now: float, clock_offset_s: float | None = None, recording: Recording | None = None) -> Answer:
         """Read the node, and its recorded device if it has one. Takes a few seconds at most."""
         with self._lock:
             state, rules = self._memory.real, self._config.rules
-            awaits_repair = any(one.action in tracking.BLOCKING for one in tracking.conditions(state, rules))
+            awaits_repair = any(one.action in tracking.BLOCKING for one in tracking.list_conditions(state, rules))
             poll = self._real.poll(now, clock_offset_s, release_gpus=awaits_repair)
-            self._memory = replace(self._memory, real=tracking.advance(state, poll, rules))
+            self._memory = replace(self._memory, real=tracking.apply_poll(state, poll, rules))
             self._play(recording, now)
             if self._warming is not None:
                 with suppress(TimeoutError, RuntimeError):  # the last call still runs, or no thread is left
@@ -92,11 +95,11 @@ class NodeMonitor:
         wanted = recording.id if recording else ""
         if wanted != self._memory.recording:
             self._stop_playing()
-            self._memory = Memory(self._memory.real, recording=wanted, playing_since=now)
+            self._memory = MonitorState(self._memory.real, recording=wanted, playing_since=now)
         if recording is not None:
             self._recorded = self._recorded or RecordedDevice(self._config.probe_timeout_seconds)
-            current = moment(recording, now - self._memory.playing_since)
-            state = tracking.advance(self._memory.recorded, self._recorded.poll(now, current), self._config.rules)
+            current = play_back_until(recording, now - self._memory.playing_since)
+            state = tracking.apply_poll(self._memory.recorded, self._recorded.poll(now, current), self._config.rules)
             self._memory, self._failing_checks = replace(self._memory, recorded=state), current.failing_checks
 
     def _stop_playing(self) -> None:
@@ -106,18 +109,20 @@ class NodeMonitor:
 
     def clear(self, now: float, condition_type: str | None) -> Answer:
         with self._lock:
-            real, recorded = (tracking.clear(one, condition_type, self._config.rules) for one in (self._memory.real, self._memory.recorded))
+            real, recorded = (
+                tracking.clear_conditions(one, condition_type, self._config.rules) for one in (self._memory.real, self._memory.recorded)
+            )
             self._memory = replace(self._memory, real=real, recorded=recorded)
             return self._answer(now, polled=False)
 
     def _answer(self, now: float, polled: bool = True) -> Answer:
         memory, rules = self._memory, self._config.rules
         devices = [device for device in (self._real, self._recorded) if device is not None]
-        doubt = any(tracking.in_doubt(state, rules) for state in (memory.real, memory.recorded))
+        doubt = any(tracking.has_pending_fault(state, rules) for state in (memory.real, memory.recorded))
         settled = polled and not doubt and all(device.complete for device in devices)
         shown = {name: subjects for device in devices for name, subjects in device.latest.items() if any(subjects.values())}
         usage = replace(_usage(shown), warm_launchers=self._warming.latest if self._warming else ())
-        report = HealthReport(conditions_in(memory, rules), dump(memory), now, usage, settled, self._spot.notice())
+        report = HealthReport(list_all_conditions(memory, rules), dump_monitor_state(memory), now, usage, settled, self._spot.notice())
         unavailable = list_unavailable_checks(self._real.latest, self._has_torch)
         report = replace(report, unavailable_checks=unavailable, storage_mount=self._real.storage_mount)
         return Answer(next(self._numbers), time.time(), report)
@@ -141,7 +146,7 @@ class NodeMonitor:
         return CheckRunner(self._config, self._storage, self._idle_gpus(reserved) if use_gpus else [], self._failing_checks, self._killed)
 
     def _idle_gpus(self, reserved: bool = False) -> list[str]:
-        vendor = node_vendor() or NVIDIA
+        vendor = detect_vendor() or NVIDIA
         return idle_gpus(self._real.latest, os.environ.get(vendor.visible, ""), reserved, vendor.takes_uuids)
 
     def close(self) -> None:
@@ -150,14 +155,14 @@ class NodeMonitor:
         self._stop_playing()
 
 
-def conditions_in(memory: Memory, rules: tracking.Rules) -> tuple[Condition, ...]:
+def list_all_conditions(memory: MonitorState, rules: tracking.HealthRules) -> tuple[Condition, ...]:
     """Return the real and the recorded conditions, the worst first."""
-    recorded = [replace(one, message=f"{one.message} {RECORDED_MARK}") for one in tracking.conditions(memory.recorded, rules)]
-    merged = {(one.type, one.subject): one for one in (*recorded, *tracking.conditions(memory.real, rules))}
+    recorded = [replace(one, message=f"{one.message} {RECORDED_MARK}") for one in tracking.list_conditions(memory.recorded, rules)]
+    merged = {(one.type, one.subject): one for one in (*recorded, *tracking.list_conditions(memory.real, rules))}
     return tuple(sorted(merged.values(), key=lambda one: (-list(HealthAction).index(one.action), one.since)))
 
 
-def idle_gpus(reading: Reading, visible: str, reserved: bool, by_uuid: bool = True) -> list[str]:
+def idle_gpus(reading: ProbeReading, visible: str, reserved: bool, by_uuid: bool = True) -> list[str]:
     """Return the UUIDs or numbers of the GPUs that no program uses. ``visible``: the node's list of GPUs; empty: all.
 
     Unless the node is ``reserved`` for checks, leave out GPUs that allow only one process. A check would lock a starting job out."""
@@ -171,7 +176,7 @@ def idle_gpus(reading: Reading, visible: str, reserved: bool, by_uuid: bool = Tr
     return [name for name in names if name]
 
 
-def _usage(reading: Reading) -> Usage:
+def _usage(reading: ProbeReading) -> Usage:
     host = reading.get("host", {}).get("", {})
     free_mb = next((disk.get("free_mb") for disk in reading.get("disk", {}).values() if disk.get("use") == "temporary"), None)
     names = [one.name for one in fields(GpuUsage)[1:]]
@@ -179,7 +184,7 @@ def _usage(reading: Reading) -> Usage:
     return Usage(host.get("cpu_percent"), host.get("memory_percent"), None if free_mb is None else round(free_mb / 1024, 1), gpus)
 
 
-class Warming:
+class WarmLauncherManager:
     """Starts a node's warm launchers while it is idle, ends them, and reports their memory.
 
     ``wanted``: the frameworks that the operator allows. ``ahead``: import them before a job
@@ -212,7 +217,7 @@ class Warming:
         self._retry_at |= {name: now + RETRY_S for name in ready if not ready[name]}
         possible = [name for name in self._wanted if name not in self._retry_at and find_spec(str(FRAMEWORKS[name].module))]
         possible = [name for name in possible if self._launchers[name].unusable is None]
-        has_jobs = any(any(root.glob("job-*")) for root in (SHM, *of_other_users(SHM)))
-        if (name := to_start(possible, ready, has_jobs, cpu_percent, memory_percent)) is not None:
+        has_jobs = any(any(root.glob("job-*")) for root in (SHM, *list_user_folders(SHM)))
+        if (name := choose_framework_to_warm(possible, ready, has_jobs, cpu_percent, memory_percent)) is not None:
             self._retry_at[name] = now + RETRY_S
             self._launchers[name].start()

@@ -6,33 +6,33 @@ import json
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from workers.health.tracking import Onset, State
+from workers.health.tracking import ConditionOnset, HealthState
 
 
 @dataclass(frozen=True)
-class Memory:
+class MonitorState:
     """A recorded device has a state of its own, so that a drill neither hides nor erases a real fault."""
 
-    real: State = field(default_factory=State)
-    recorded: State = field(default_factory=State)
+    real: HealthState = field(default_factory=HealthState)
+    recorded: HealthState = field(default_factory=HealthState)
     recording: str = ""  # the id of the recording that plays
     playing_since: float = 0.0  # Unix seconds
 
 
-def dump(memory: Memory) -> str:
-    return json.dumps(vars(memory) | {"real": _plain(memory.real), "recorded": _plain(memory.recorded)}, sort_keys=True)
+def dump_monitor_state(memory: MonitorState) -> str:
+    return json.dumps(vars(memory) | {"real": _encode_state(memory.real), "recorded": _encode_state(memory.recorded)}, sort_keys=True)
 
 
-def load(text: str) -> Memory:
-    """Return what ``dump`` wrote. Other text gives an empty memory: a monitor that starts over is better than none."""
+def load_monitor_state(text: str) -> MonitorState:
+    """Return what ``dump_monitor_state`` wrote. Other text gives an empty memory: a monitor that starts over is better than none."""
     try:
         plain = json.loads(text)
-        return Memory(_state(plain["real"]), _state(plain["recorded"]), plain["recording"], plain["playing_since"])
+        return MonitorState(_decode_state(plain["real"]), _decode_state(plain["recorded"]), plain["recording"], plain["playing_since"])
     except (ValueError, KeyError, TypeError):
-        return Memory()
+        return MonitorState()
 
 
-def _plain(state: State) -> dict[str, Any]:
+def _encode_state(state: HealthState) -> dict[str, Any]:
     return {
         "boot_id": state.boot_id,
         "last_line": state.last_line,
@@ -44,9 +44,9 @@ def _plain(state: State) -> dict[str, Any]:
     }
 
 
-def _state(plain: dict[str, Any]) -> State:
-    onsets = {(name, subject): Onset(**found) for name, subject, found in plain["onsets"]}
+def _decode_state(plain: dict[str, Any]) -> HealthState:
+    onsets = {(name, subject): ConditionOnset(**found) for name, subject, found in plain["onsets"]}
     events = {(name, subject): tuple(times) for name, subject, times in plain["events"]}
-    return State(
+    return HealthState(
         plain["boot_id"], plain["last_line"], tuple(plain["slots"]), plain["inventory"], onsets, events, plain.get("from_nvml", {})
     )

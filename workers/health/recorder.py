@@ -9,12 +9,12 @@ from typing import Any
 
 from workers.health import signals
 from workers.health.probes.devices import RealDevice
-from workers.health.recording import WHOLE_NODE, difference
-from workers.health.rules import HealthConfig, meets
-from workers.health.tracking import LogLine
+from workers.health.recording import WHOLE_NODE, make_merge_patch
+from workers.health.rules import HealthConfig, passes_all_tests
+from workers.health.tracking import KernelLogLine
 
 
-def record(config: HealthConfig, seconds: float) -> Iterator[dict[str, Any]]:
+def record_device(config: HealthConfig, seconds: float) -> Iterator[dict[str, Any]]:
     """Yield a frame for each poll that finds a change. Polls at least until every probe has had its chance."""
     before: dict[str, Any] = {"hanging_probes": []}
     began, at = time.monotonic(), 0.0
@@ -24,7 +24,7 @@ def record(config: HealthConfig, seconds: float) -> Iterator[dict[str, Any]]:
             lines = [line for line in poll.lines or () if _matters(line, config)]
             yield from ({"at": round(at - line.age_s, 1), "kernel": [line.text]} for line in lines)
             now = before | _as_frame(device.latest)
-            if changes := difference(before, now):
+            if changes := make_merge_patch(before, now):
                 yield {"at": round(at, 1), **changes}
             if at >= seconds and device.complete:
                 return
@@ -32,14 +32,14 @@ def record(config: HealthConfig, seconds: float) -> Iterator[dict[str, Any]]:
             before, at = now, time.monotonic() - began
 
 
-def _as_frame(reading: signals.Reading) -> dict[str, Any]:
+def _as_frame(reading: signals.ProbeReading) -> dict[str, Any]:
     frame: dict[str, Any] = {name: one[""] if name in WHOLE_NODE else one for name, one in reading.items() if name != "probe"}
     if "gpu" in frame:
         frame["gpu"] = {int(index): values for index, values in frame["gpu"].items()}
     return frame | {"hanging_probes": [probe["name"] for probe in reading["probe"].values() if probe.get("timeouts")]}
 
 
-def _matters(line: LogLine, config: HealthConfig) -> bool:
+def _matters(line: KernelLogLine, config: HealthConfig) -> bool:
     """Keep only lines that a rule reads. The rest of the log may be private."""
-    signal = signals.logged(line.text, ())
-    return any(rule.signal == signal.name and meets(signal, rule.when) for rule in config.rules.values())
+    signal = signals.parse_log_signal(line.text, ())
+    return any(rule.signal == signal.name and passes_all_tests(signal, rule.when) for rule in config.rules.values())

@@ -6,12 +6,12 @@ from dataclasses import dataclass, field
 from functools import reduce
 from typing import Any
 
-from workers.health.signals import Reading
-from workers.health.tracking import LogLine
+from workers.health.signals import ProbeReading
+from workers.health.tracking import KernelLogLine
 
 UPTIME_S = 86_400.0  # when playback starts, so that no rule is in its quiet time
 WHOLE_NODE = ("host", "clock", "driver")  # signals without a subject
-Values = dict[str, Any]
+FrameValues = dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -19,19 +19,19 @@ class Frame:
     """What changes ``at`` seconds after the start. None as a value removes it."""
 
     at: float
-    host: Values = field(default_factory=dict)
-    clock: Values = field(default_factory=dict)
-    driver: Values = field(default_factory=dict)
-    gpu: dict[int, Values | None] = field(default_factory=dict)
-    disk: dict[str, Values | None] = field(default_factory=dict)
-    link: dict[str, Values | None] = field(default_factory=dict)
+    host: FrameValues = field(default_factory=dict)
+    clock: FrameValues = field(default_factory=dict)
+    driver: FrameValues = field(default_factory=dict)
+    gpu: dict[int, FrameValues | None] = field(default_factory=dict)
+    disk: dict[str, FrameValues | None] = field(default_factory=dict)
+    link: dict[str, FrameValues | None] = field(default_factory=dict)
     kernel: tuple[str, ...] = ()
     hanging_probes: tuple[str, ...] | None = None
     failing_checks: tuple[str, ...] | None = None
     reboot: bool = False
 
     @property
-    def changes(self) -> dict[str, dict[str, Values | None]]:
+    def changes(self) -> dict[str, dict[str, FrameValues | None]]:
         """The changed values, by signal and subject."""
         gpus = {str(index): values for index, values in self.gpu.items()}
         return {"gpu": gpus, "disk": self.disk, "link": self.link} | {name: {"": getattr(self, name)} for name in WHOLE_NODE}
@@ -46,39 +46,41 @@ class Recording:
 
 
 @dataclass(frozen=True)
-class Moment:
+class PlaybackState:
     """The recorded device at one time. ``lines``: all since its last boot."""
 
-    reading: Reading
-    lines: list[LogLine]
+    reading: ProbeReading
+    lines: list[KernelLogLine]
     boot_id: str
     uptime_s: float
     hanging_probes: tuple[str, ...]
     failing_checks: tuple[str, ...]
 
 
-def moment(recording: Recording, at: float) -> Moment:
+def play_back_until(recording: Recording, at: float) -> PlaybackState:
     """Return the device ``at`` seconds after the start. After the last frame, it stays as it is."""
     past = [frame for frame in recording.frames if frame.at <= at]
     booted_at = max((frame.at for frame in past if frame.reboot), default=-UPTIME_S)
-    reading = reduce(patched, (frame.changes for frame in (Frame(0), *past)), Values())
+    reading = reduce(apply_merge_patch, (frame.changes for frame in (Frame(0), *past)), FrameValues())
     driver = reading["driver"][""]
     if not driver.setdefault("error", ""):
         driver.setdefault("gpus", len(reading["gpu"]))
     logged = [(at - frame.at, text) for frame in past if frame.at >= booted_at for text in frame.kernel]
     hanging = next((frame.hanging_probes for frame in reversed(past) if frame.hanging_probes is not None), ())
     failing = next((frame.failing_checks for frame in reversed(past) if frame.failing_checks is not None), ())
-    return Moment(reading, [LogLine(number, *line) for number, line in enumerate(logged)], str(booted_at), at - booted_at, hanging, failing)
+    return PlaybackState(
+        reading, [KernelLogLine(number, *line) for number, line in enumerate(logged)], str(booted_at), at - booted_at, hanging, failing
+    )
 
 
-def patched(target: object, changes: Values) -> Values:
+def apply_merge_patch(target: object, changes: FrameValues) -> FrameValues:
     """Apply changes as in JSON Merge Patch (RFC 7396)."""
     old = target if isinstance(target, dict) else {}
-    merged = old | {key: patched(old.get(key), value) if isinstance(value, dict) else value for key, value in changes.items()}
+    merged = old | {key: apply_merge_patch(old.get(key), value) if isinstance(value, dict) else value for key, value in changes.items()}
     return {key: value for key, value in merged.items() if value is not None}
 
 
-def difference(old: Values, new: Values) -> Values:
-    """Return the changes with which ``patched`` turns ``old`` into ``new``."""
+def make_merge_patch(old: FrameValues, new: FrameValues) -> FrameValues:
+    """Return the changes with which ``apply_merge_patch`` turns ``old`` into ``new``."""
     changed = {key: new.get(key) for key in old | new if old.get(key) != new.get(key)}
-    return {key: difference(old.get(key, {}), value) if isinstance(value, dict) else value for key, value in changed.items()}
+    return {key: make_merge_patch(old.get(key, {}), value) if isinstance(value, dict) else value for key, value in changed.items()}

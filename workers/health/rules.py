@@ -11,12 +11,12 @@ from typing import Any, Literal
 
 from workers.contract.health import HealthAction
 
-Test = bool | int | str | list[int | str]
+ValueTest = bool | int | str | list[int | str]
 COMPARISONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 
 
 @dataclass(frozen=True)
-class Signal:
+class HealthSignal:
     """The values of one part of a node at one poll, or one line of the kernel log."""
 
     name: str
@@ -32,7 +32,7 @@ class Rule:
     """One row of the table: signal → condition → action. docs/reference/node-health.md explains the fields."""
 
     signal: str
-    when: dict[str, Test]
+    when: dict[str, ValueTest]
     action: HealthAction
     message: str
     remedy: str
@@ -43,7 +43,7 @@ class Rule:
     # for signals that are polled
     polls: int = 3
     quiet_seconds: float = 120.0
-    stays_while: dict[str, Test] | None = None
+    stays_while: dict[str, ValueTest] | None = None
     # for lines of the kernel log
     count: int = 1
     window_seconds: float = 3600.0
@@ -65,13 +65,13 @@ class HealthConfig:
     metadata_url: str = "http://169.254.169.254"
 
 
-def meets(signal: Signal, tests: Mapping[str, Test]) -> bool | None:
+def passes_all_tests(signal: HealthSignal, tests: Mapping[str, ValueTest]) -> bool | None:
     """Return whether the signal passes all tests; None: that depends on a value that could not be read."""
-    results = {passes(signal.values[name], test) if name in signal.values else None for name, test in tests.items()}
+    results = {passes_test(signal.values[name], test) if name in signal.values else None for name, test in tests.items()}
     return False if False in results else None if None in results else True
 
 
-def passes(value: Any, test: Test) -> bool:
+def passes_test(value: Any, test: ValueTest) -> bool:
     """Apply a test: a value, a list of values, a comparison such as "< 5", or "~ " and a regular expression."""
     if isinstance(test, list):
         return value in test

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from workers.health.rules import Signal
+from workers.health.rules import HealthSignal
 
-Reading = dict[str, dict[str, dict[str, Any]]]  # signal: subject: values
+ProbeReading = dict[str, dict[str, dict[str, Any]]]  # signal: subject: values
 
 
 def _values(numbers: str = "", texts: str = "", flags: str = "") -> dict[str, type]:
@@ -43,23 +43,25 @@ HARDWARE_SLOWDOWN = 0x08 | 0x40 | 0x80  # NVML's bits for slowdown, heat and pow
 _XID = re.compile(r"NVRM: Xid \((?:PCI:)?([0-9a-fA-F]{4}:[0-9a-fA-F]{2}:[0-9a-fA-F]{2})[^)]*\): (\d{1,9}),")
 
 
-def polled(reading: Reading, slots: Sequence[str]) -> list[Signal]:
+def extract_signals(reading: ProbeReading, slots: Sequence[str]) -> list[HealthSignal]:
     """Return the signals in a reading. ``slots``: see ``gpu_slots``."""
     return [
-        _gpu(subject, values, slots) if name == "gpu" else Signal(name, subject, values)
+        _gpu(subject, values, slots) if name == "gpu" else HealthSignal(name, subject, values)
         for name, subjects in reading.items()
         for subject, values in subjects.items()
     ]
 
 
-def _gpu(index: str, values: dict[str, Any], slots: Sequence[str]) -> Signal:
+def _gpu(index: str, values: dict[str, Any], slots: Sequence[str]) -> HealthSignal:
     slot = slots.index(values["pci"]) if values.get("pci") in slots else index
     slowed = {"hardware_slowdown": bool(int(values["slowdown_bits"]) & HARDWARE_SLOWDOWN)} if "slowdown_bits" in values else {}
     links = {"nvlinks_missing": 0} if values.get("mig") else {}  # MIG turns NVLink off
-    return Signal("gpu", f"GPU {slot}", {"error": "", "needs_no_recovery": values.get("recovery_action") == 0} | values | slowed | links)
+    return HealthSignal(
+        "gpu", f"GPU {slot}", {"error": "", "needs_no_recovery": values.get("recovery_action") == 0} | values | slowed | links
+    )
 
 
-def gpu_slots(known: Sequence[str], reading: Reading) -> tuple[str, ...]:
+def gpu_slots(known: Sequence[str], reading: ProbeReading) -> tuple[str, ...]:
     """Return the PCI address of each GPU, empty if it was never read. The others keep their numbers when a GPU disappears."""
     found = [values.get("pci", "") for values in reading.get("gpu", {}).values()]
     return tuple(found if set(found) - {"", *known} or len(found) > len(known) else known)
@@ -69,24 +71,24 @@ def name_gpu(pci: str, slots: Sequence[str]) -> str:
     return f"GPU {slots.index(pci)}" if pci in slots else f"GPU at {pci}"
 
 
-def logged(line: str, slots: Sequence[str]) -> Signal:
+def parse_log_signal(line: str, slots: Sequence[str]) -> HealthSignal:
     """Return the signal of a line of the kernel log."""
     xid = _XID.match(line)
     if xid is None:
-        return Signal("kernel", "", {"line": line})
+        return HealthSignal("kernel", "", {"line": line})
     pci = xid[1].lower()
     may_be_ours = pci in slots or not slots or "" in slots
-    return Signal("xid", name_gpu(pci, slots), {"code": int(xid[2]), "line": line, "known_gpu": may_be_ours})
+    return HealthSignal("xid", name_gpu(pci, slots), {"code": int(xid[2]), "line": line, "known_gpu": may_be_ours})
 
 
-def with_rates(signal: Signal, before: Signal, seconds: float) -> Signal:
+def with_rates(signal: HealthSignal, before: HealthSignal, seconds: float) -> HealthSignal:
     """Add how fast the signal's counters rose since ``before``. A counter that was reset did not rise."""
     rises = {name: signal.values[name] - before.values[name] for name in COUNTERS if name in signal.values and name in before.values}
     rates = {f"{name}_per_minute": float(f"{max(0, rise) * 60 / max(seconds, 1e-3):.3g}") for name, rise in rises.items()}
     return replace(signal, values={**rates, **signal.values})
 
 
-def with_shortfalls(signals: Sequence[Signal], inventory: Mapping[str, float]) -> tuple[list[Signal], dict[str, float]]:
+def with_shortfalls(signals: Sequence[HealthSignal], inventory: Mapping[str, float]) -> tuple[list[HealthSignal], dict[str, float]]:
     """Add what each signal lacks compared with the inventory. Return the signals and the updated inventory."""
     most, compared = dict(inventory), []
     for signal in signals:

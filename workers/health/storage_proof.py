@@ -14,24 +14,24 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import TypeVar
 
-from workers.health.admission import Problem
-from workers.health.child_client import Child
+from workers.health.admission import AdmissionError
+from workers.health.child_client import ProbeProcess
 from workers.storage.folders import local_path, open_folder
-from workers.system.background import Calls
+from workers.system.background import BoundedExecutor
 
 ANSWER_S = 20.0  # for each use of the storage
 CHILD_S = 3 * ANSWER_S
 NONCE_PATTERN = "^[0-9a-f]{32}$"
 OTHER_FILES = "node and server do not see the same files there"
 T = TypeVar("T")
-_calls = Calls(128)
+_calls = BoundedExecutor(128)
 
 
 class StorageUnusable(Exception):
     """This side cannot use the storage. The message says why, as a part of a sentence."""
 
 
-def challenge(url: str, ask: Callable[[str], str | None]) -> str | None:
+def challenge_peer(url: str, ask: Callable[[str], str | None]) -> str | None:
     """Return why the other side does not share the storage; None: it does. ``ask`` takes a nonce, and returns that side's ``respond``.
 
     Raises StorageUnusable, and what ``ask`` raises."""
@@ -47,7 +47,7 @@ def challenge(url: str, ask: Callable[[str], str | None]) -> str | None:
 
 
 def respond(url: str, nonce: str) -> str | None:
-    """Answer the other side's ``challenge``. Return why that is not possible; None: done. Raises ValueError for a malformed nonce."""
+    """Answer the other side's ``challenge_peer``. Return why that is not possible; None: done. Raises ValueError for a malformed nonce."""
     question, reply = _names(nonce)
     try:
         if not _use(_exists, url, question):
@@ -60,7 +60,7 @@ def respond(url: str, nonce: str) -> str | None:
 
 def respond_in_child(url: str, nonce: str) -> str | None:
     """Like ``respond``, for a Ray worker that may become a job's agent. It must keep neither the node's login nor a thread that hangs."""
-    with closing(Child()) as child:
+    with closing(ProbeProcess()) as child:
         child.send("storage_proof.respond", url, nonce)
         why: str | None = child.result(CHILD_S)
     return why
@@ -74,15 +74,15 @@ def require_writable(url: str) -> None:
 
 
 def check_storage(url: str, ask_server: Callable[[str], str | None]) -> str:
-    """Check on a node that it shares the server's storage. ``ask_server``: see ``challenge``. Raises Problem."""
+    """Check on a node that it shares the server's storage. ``ask_server``: see ``challenge_peer``. Raises Problem."""
     try:
-        why = challenge(url, ask_server)
+        why = challenge_peer(url, ask_server)
     except StorageUnusable as error:
-        raise not_shared(url, str(error)) from None
+        raise build_not_shared_error(url, str(error)) from None
     if why == OTHER_FILES:
-        raise not_shared(url, why)
+        raise build_not_shared_error(url, why)
     if why:
-        raise Problem(f"the server cannot use its storage {url} ({why})", "run `keepstep doctor` on the server")
+        raise AdmissionError(f"the server cannot use its storage {url} ({why})", "run `keepstep doctor` on the server")
     return f"{url} is shared with the server"
 
 
@@ -103,7 +103,7 @@ def leave_pledge(url: str) -> Iterator[str]:
 def check_pledge(url: str, secret: str) -> str:
     """Check on the server that the sender of ``secret`` has written in the storage. Raises Problem, StorageUnusable."""
     if not _use(_is_file, url, _name_pledge(secret)):
-        raise not_shared(url, OTHER_FILES)
+        raise build_not_shared_error(url, OTHER_FILES)
     return f"the machine can write in {url}"
 
 
@@ -111,12 +111,12 @@ def _name_pledge(secret: str) -> str:
     return f".check-{hashlib.sha256(secret.encode()).hexdigest()}"
 
 
-def not_shared(url: str, why: str) -> Problem:
+def build_not_shared_error(url: str, why: str) -> AdmissionError:
     if local_path(url) is None:
         remedy = "give KeepStep on this machine the server's credentials and endpoint for that bucket"
     else:
         remedy = "mount it at that path, writable for KeepStep's user, or give the server a shared folder or a bucket as its storage"
-    return Problem(f"the storage {url} is not shared with this machine ({why})", remedy)
+    return AdmissionError(f"the storage {url} is not shared with this machine ({why})", remedy)
 
 
 def _names(nonce: str) -> tuple[str, str]:

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, replace
 
 from workers.contract.health import Condition, ConditionStatus, HealthAction, Severity
 from workers.health import signals
-from workers.health.rules import Rule, Signal, meets
-from workers.health.signals import EVENTS, Reading
+from workers.health.rules import HealthSignal, Rule, passes_all_tests
+from workers.health.signals import EVENTS, ProbeReading
 
 GOOD_POLLS = 3  # in a row, to end a condition
 BURST_S = 180.0  # lines that follow each other sooner count as one event
@@ -21,32 +21,32 @@ OLD_LINE_S = 300.0  # when we first see a log, older lines are history: the faul
 EVIDENCE_CHARS = 300
 BLOCKING = (HealthAction.CORDON, HealthAction.DRAIN)
 SEVERITIES = {HealthAction.RECORD: Severity.INFO, HealthAction.WARN: Severity.WARNING} | dict.fromkeys(BLOCKING, Severity.CRITICAL)
-Rules = Mapping[str, Rule]
-Key = tuple[str, str]  # condition type, subject
+HealthRules = Mapping[str, Rule]
+ConditionKey = tuple[str, str]  # condition type, subject
 
 
 @dataclass(frozen=True)
-class LogLine:
+class KernelLogLine:
     number: int  # grows until the next boot
     age_s: float
     text: str
 
 
 @dataclass(frozen=True)
-class Poll:
+class HealthPoll:
     """``reading`` has only the signals that were read this time. ``unreadable``: signals whose probe fails. ``lines``: None if unread."""
 
     now: float
     boot_id: str
     uptime_s: float
-    reading: Reading = field(default_factory=dict)
+    reading: ProbeReading = field(default_factory=dict)
     unreadable: frozenset[str] = frozenset()
-    lines: Sequence[LogLine] | None = None
+    lines: Sequence[KernelLogLine] | None = None
     xid_events: Sequence[str] = ()  # new ones from NVML, as lines; only while the log is unreadable
 
 
 @dataclass(frozen=True)
-class Onset:
+class ConditionOnset:
     """What we saw when a condition began. The action comes from the current rules."""
 
     since: float
@@ -57,24 +57,24 @@ class Onset:
 
 
 @dataclass(frozen=True)
-class State:
+class HealthState:
     """What is known about a node. The last two fields change with every poll, so they are not stored."""
 
     boot_id: str = ""
     last_line: int | None = None  # lines up to this number are dealt with
     slots: tuple[str, ...] = ()
     inventory: dict[str, float] = field(default_factory=dict)
-    onsets: dict[Key, Onset] = field(default_factory=dict)
-    events: dict[Key, tuple[float, ...]] = field(default_factory=dict)  # times within the rule's window
+    onsets: dict[ConditionKey, ConditionOnset] = field(default_factory=dict)
+    events: dict[ConditionKey, tuple[float, ...]] = field(default_factory=dict)  # times within the rule's window
     from_nvml: dict[str, float] = field(default_factory=dict)  # by GPU and XID: the uptime of its last event
-    streaks: dict[Key, int] = field(default_factory=dict)  # polls in a row that speak for beginning or ending a condition
-    previous: dict[Key, tuple[Signal, float]] = field(default_factory=dict)  # by signal and subject, with the uptime then
+    streaks: dict[ConditionKey, int] = field(default_factory=dict)  # polls in a row that speak for beginning or ending a condition
+    previous: dict[ConditionKey, tuple[HealthSignal, float]] = field(default_factory=dict)  # by signal and subject, with the uptime then
 
 
-def advance(state: State, poll: Poll, rules: Rules) -> State:
+def apply_poll(state: HealthState, poll: HealthPoll, rules: HealthRules) -> HealthState:
     """Return the state after a poll."""
     if poll.boot_id != state.boot_id:
-        state = _rebooted(state, poll.boot_id, rules)
+        state = _apply_reboot(state, poll.boot_id, rules)
     state, polled = _derive(state, poll)
     state = _follow_log(state, poll, rules)
     onsets, streaks = {key: found for key, found in state.onsets.items() if key[0] in rules}, dict(state.streaks)
@@ -92,19 +92,21 @@ def advance(state: State, poll: Poll, rules: Rules) -> State:
     return replace(state, onsets=onsets, streaks={key: polls for key, polls in streaks.items() if polls})
 
 
-def _rebooted(state: State, boot_id: str, rules: Rules) -> State:
+def _apply_reboot(state: HealthState, boot_id: str, rules: HealthRules) -> HealthState:
     """End what a reboot cures. Polled conditions stay until their signals are good."""
     kept = {name for name, rule in rules.items() if rule.latch != "until_reboot"}
     onsets = {key: found for key, found in state.onsets.items() if key[0] in kept}
     last_line = -1 if state.boot_id else None  # on a node that we know, every line of the new boot is news
-    return State(boot_id, last_line, state.slots, state.inventory, onsets, {key: at for key, at in state.events.items() if key[0] in kept})
+    return HealthState(
+        boot_id, last_line, state.slots, state.inventory, onsets, {key: at for key, at in state.events.items() if key[0] in kept}
+    )
 
 
-def _derive(state: State, poll: Poll) -> tuple[State, list[Signal]]:
+def _derive(state: HealthState, poll: HealthPoll) -> tuple[HealthState, list[HealthSignal]]:
     """Return the polled signals, with the values that depend on earlier polls."""
     state = renumber_gpus(state, signals.gpu_slots(state.slots, poll.reading))
     previous, rated = dict(state.previous), []
-    for signal in signals.polled(poll.reading, state.slots):
+    for signal in signals.extract_signals(poll.reading, state.slots):
         before, uptime_s = previous.get((signal.name, signal.subject), (None, 0.0))
         rated.append(signal if before is None else signals.with_rates(signal, before, poll.uptime_s - uptime_s))
         previous[signal.name, signal.subject] = (signal, poll.uptime_s)
@@ -112,13 +114,13 @@ def _derive(state: State, poll: Poll) -> tuple[State, list[Signal]]:
     return replace(state, inventory=inventory, previous=previous), compared
 
 
-def renumber_gpus(state: State, slots: tuple[str, ...]) -> State:
+def renumber_gpus(state: HealthState, slots: tuple[str, ...]) -> HealthState:
     """Return the state for other ``slots``, such as a new pod's. What we know about a GPU follows its PCI address."""
     if slots == state.slots:
         return state
     names = {signals.name_gpu(pci, state.slots): signals.name_gpu(pci, slots) for pci in (*state.slots, *slots) if pci}
 
-    def move(key: Key) -> Key:
+    def move(key: ConditionKey) -> ConditionKey:
         return key[0], names.get(key[1], key[1])
 
     keys = {
@@ -137,22 +139,24 @@ def renumber_gpus(state: State, slots: tuple[str, ...]) -> State:
     )
 
 
-def _step(rule: Rule, found: Onset | None, streak: int, signal: Signal | None, poll: Poll) -> tuple[Onset | None, int]:
+def _step(
+    rule: Rule, found: ConditionOnset | None, streak: int, signal: HealthSignal | None, poll: HealthPoll
+) -> tuple[ConditionOnset | None, int]:
     """Return the onset and the streak of one rule for one subject. ``signal``: None if the subject is gone."""
     if found is None:
-        if signal is None or not meets(signal, rule.when):
+        if signal is None or not passes_all_tests(signal, rule.when):
             return None, 0
         begins = streak + 1 >= rule.polls and poll.uptime_s >= rule.quiet_seconds
         return (_onset(rule, signal, poll.now), 0) if begins else (None, streak + 1)
     if rule.latch != "no":
         return found, 0
-    holds = signal is not None and (meets(signal, rule.when) or meets(signal, rule.stays_while or rule.when))
+    holds = signal is not None and (passes_all_tests(signal, rule.when) or passes_all_tests(signal, rule.stays_while or rule.when))
     if holds is not False:
         return replace(found, unknown=holds is None), 0
     return (None, 0) if streak + 1 >= GOOD_POLLS else (found, streak + 1)
 
 
-def _follow_log(state: State, poll: Poll, rules: Rules) -> State:
+def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> HealthState:
     """Count new lines of the kernel log, and end conditions whose lines have left their window."""
     windows = {name: rule.window_seconds for name, rule in rules.items()}
     events = {key: tuple(at for at in times if poll.now - at < windows.get(key[0], 0)) for key, times in state.events.items()}
@@ -163,7 +167,7 @@ def _follow_log(state: State, poll: Poll, rules: Rules) -> State:
     new = {line.text: line.number for line in unread if not _came_from_nvml(line, state, poll)}
     state = replace(state, from_nvml=state.from_nvml | {_xid_key(text): poll.uptime_s for text in poll.xid_events})
     for text, number in (*new.items(), *((text, None) for text in poll.xid_events)):
-        signal = signals.logged(text, state.slots)
+        signal = signals.parse_log_signal(text, state.slots)
         for name, rule in _rules_for(signal, rules).items():
             key = (name, signal.subject)
             last_line = last_line if number is None else max(number, last_line or 0)
@@ -177,28 +181,28 @@ def _follow_log(state: State, poll: Poll, rules: Rules) -> State:
     return replace(state, last_line=last_line, onsets=onsets, events={key: times for key, times in events.items() if times})
 
 
-def _came_from_nvml(line: LogLine, state: State, poll: Poll) -> bool:
+def _came_from_nvml(line: KernelLogLine, state: HealthState, poll: HealthPoll) -> bool:
     reported_at = state.from_nvml.get(_xid_key(line.text)) if state.from_nvml else None
     return reported_at is not None and poll.uptime_s - line.age_s <= reported_at
 
 
 def _xid_key(text: str) -> str:
-    signal = signals.logged(text, ())
+    signal = signals.parse_log_signal(text, ())
     return f"{signal.subject}: {signal.values.get('code')}"
 
 
-def _rules_for(signal: Signal, rules: Rules) -> Rules:
-    met = {name: rule for name, rule in rules.items() if rule.signal == signal.name and meets(signal, rule.when)}
+def _rules_for(signal: HealthSignal, rules: HealthRules) -> HealthRules:
+    met = {name: rule for name, rule in rules.items() if rule.signal == signal.name and passes_all_tests(signal, rule.when)}
     explained = any(rule.enforce and not rule.fallback for rule in met.values())
     return {name: rule for name, rule in met.items() if not (rule.fallback and explained)}
 
 
-def _onset(rule: Rule, signal: Signal, now: float) -> Onset:
+def _onset(rule: Rule, signal: HealthSignal, now: float) -> ConditionOnset:
     values = " ".join(f"{name}={signal.values[name]}" for name in (*rule.when, "pci", "uuid") if name in signal.values)
-    return Onset(now, signal.fill(rule.reason), signal.fill(rule.message), signal.values.get("line", values)[:EVIDENCE_CHARS])
+    return ConditionOnset(now, signal.fill(rule.reason), signal.fill(rule.message), signal.values.get("line", values)[:EVIDENCE_CHARS])
 
 
-def clear(state: State, condition_type: str | None, rules: Rules) -> State:
+def clear_conditions(state: HealthState, condition_type: str | None, rules: HealthRules) -> HealthState:
     """End conditions of one type, or all. If one was about missing hardware, the node as it is now becomes the standard."""
     ended = {key for key in state.onsets if condition_type in (None, key[0])}
     accepted = {signals.inventory_key(value, subject) for name, subject in ended if name in rules for value in rules[name].when}
@@ -212,7 +216,7 @@ def clear(state: State, condition_type: str | None, rules: Rules) -> State:
     )
 
 
-def conditions(state: State, rules: Rules) -> list[Condition]:
+def list_conditions(state: HealthState, rules: HealthRules) -> list[Condition]:
     """Return the conditions that hold. If the driver names a recovery action for a GPU, it decides about that GPU's XIDs."""
     held = [(name, subject, found, rules[name]) for (name, subject), found in sorted(state.onsets.items()) if name in rules]
     overruling = {subject: rule for _, subject, _, rule in sorted(held, key=lambda one: one[2].since) if rule.overrules and rule.enforce}
@@ -223,18 +227,27 @@ def conditions(state: State, rules: Rules) -> list[Condition]:
         action = deciding.action if rule.enforce else HealthAction.RECORD
         listed.append(
             Condition(
-                name, subject, status, found.reason or name, found.message, found.since, SEVERITIES[action], action, deciding.remedy,
-                found.evidence, latched=rule.latch != "no",
+                name,
+                subject,
+                status,
+                found.reason or name,
+                found.message,
+                found.since,
+                SEVERITIES[action],
+                action,
+                deciding.remedy,
+                found.evidence,
+                latched=rule.latch != "no",
             )
-        )  # fmt: skip
+        )
     return listed
 
 
-def in_doubt(state: State, rules: Rules) -> bool:
+def has_pending_fault(state: HealthState, rules: HealthRules) -> bool:
     """Return whether a signal is bad that will take the node out if it lasts."""
     return any(rules[key[0]].enforce and rules[key[0]].action in BLOCKING for key in state.streaks.keys() - state.onsets.keys())
 
 
-def warning(condition_type: str, message: str, since: float, remedy: str) -> Condition:
+def make_warning(condition_type: str, message: str, since: float, remedy: str) -> Condition:
     """Return a condition about the monitoring itself. It proves no fault of the node, so it only warns."""
     return Condition(condition_type, "", ConditionStatus.TRUE, condition_type, message, since, Severity.WARNING, HealthAction.WARN, remedy)

@@ -15,15 +15,24 @@ from collections.abc import Callable
 from pathlib import Path
 
 from keepstep.launcher.launcher import launcher_arguments
-from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
-from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Order, Ready, Report, StartLauncher, decode_untrusted, encode
+from keepstep.protocol import VERSION, ProtocolVersionError, describe_version_mismatch
+from keepstep.protocol.messages import (
+    MESSAGE_BYTES,
+    LauncherConfig,
+    LauncherOrder,
+    LauncherReport,
+    Ready,
+    StartLauncher,
+    decode_untrusted,
+    encode_message,
+)
 from keepstep.protocol.node_files import NodeFiles
-from workers.launchers.warm_launchers import ForkedLauncher, NotWarm, WarmLauncher
-from workers.preparation.runtime import Runtime
+from workers.launchers.warm_launchers import ForkedLauncher, WarmLauncher, WarmStartError
+from workers.preparation.runtime import PreparedRuntime
 from workers.system.processes import AGENT_MARK
 
 
-def _start_cold(runtime: Runtime, link: socket.socket, request: StartLauncher) -> subprocess.Popen[bytes]:
+def _start_cold(runtime: PreparedRuntime, link: socket.socket, request: StartLauncher) -> subprocess.Popen[bytes]:
     with open(request.errors, "ab") as log:
         return subprocess.Popen(
             runtime.command(*launcher_arguments(link.fileno(), Path(request.config))),
@@ -37,12 +46,12 @@ def _start_cold(runtime: Runtime, link: socket.socket, request: StartLauncher) -
         )
 
 
-def read_report(data: bytes) -> Report:
+def read_report(data: bytes) -> LauncherReport:
     """Decode a launcher's report. An invalid one, or one of another version, becomes the problem that prevents the start."""
     try:
-        return decode_untrusted(data, Report)
-    except VersionMismatch as mismatch:
-        return Ready(mismatch_text(agent=VERSION, job=mismatch.theirs))
+        return decode_untrusted(data, LauncherReport)
+    except ProtocolVersionError as mismatch:
+        return Ready(describe_version_mismatch(agent=VERSION, job=mismatch.theirs))
     except ValueError as error:
         return Ready(f"its launcher sent an invalid message: {error}", bad_command=True)
 
@@ -50,7 +59,7 @@ def read_report(data: bytes) -> Report:
 class LauncherLink:
     """``on_report`` gets each report, ``on_exit`` the launcher's exit code."""
 
-    def __init__(self, on_report: Callable[[Report], None], on_exit: Callable[[int], None]) -> None:
+    def __init__(self, on_report: Callable[[LauncherReport], None], on_exit: Callable[[int], None]) -> None:
         self._on_report, self._on_exit = on_report, on_exit
         self._socket: socket.socket | None = None
         self._unsent = deque[tuple[bytes, tuple[int, ...]]]()  # orders with their file descriptors
@@ -63,7 +72,7 @@ class LauncherLink:
     def is_open(self) -> bool:
         return self._socket is not None
 
-    def start(self, runtime: Runtime, config: LauncherConfig, env: dict[str, str], warm: WarmLauncher | None, project: str) -> None:
+    def start(self, runtime: PreparedRuntime, config: LauncherConfig, env: dict[str, str], warm: WarmLauncher | None, project: str) -> None:
         """Start the launcher in ``config.cwd``, as a fork of ``warm`` if possible. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         for end in (ours, theirs):
@@ -71,7 +80,7 @@ class LauncherLink:
         ours.setblocking(False)
         files = NodeFiles(Path(config.shm))
         files.launcher_config().touch(mode=0o600)
-        files.launcher_config().write_bytes(encode(config))
+        files.launcher_config().write_bytes(encode_message(config))
         request = StartLauncher(
             env | {AGENT_MARK: str(os.getpid())}, config.cwd, str(files.launcher_config()), str(files.launcher_output())
         )
@@ -90,16 +99,16 @@ class LauncherLink:
         try:
             self.process = await warm.fork(theirs, request, project)
             self.not_warm = self.process.not_warm
-        except NotWarm as reason:
+        except WarmStartError as reason:
             self.not_warm = str(reason)
             with contextlib.suppress(OSError):  # counts as an exit; the next start is cold and raises it
                 self.process = _start_cold(warm.runtime, theirs, request)
 
-    def send(self, order: Order, fds: tuple[int, ...] = ()) -> None:
+    def send(self, order: LauncherOrder, fds: tuple[int, ...] = ()) -> None:
         """Send an order, or queue it until the launcher can take it. Raises ConnectionError if the launcher is gone."""
         if self._socket is None:
             raise ConnectionError("the launcher has exited")
-        message = encode(order)
+        message = encode_message(order)
         if self._unsent or not self._send(message, fds):  # the socket is full: many large orders while it forks the first rank
             if not self._unsent:
                 asyncio.get_running_loop().add_writer(self._socket.fileno(), self._send_more)

@@ -9,17 +9,17 @@ from pathlib import Path
 
 from keepstep.accelerators.confinement import assigned_gpus, confine_variables
 from keepstep.accelerators.vendors import NUMBERING
-from keepstep.common.validation.env_expansion import Expansion
-from keepstep.frameworks.gpu_presence import given_variable
-from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
+from keepstep.common.validation.env_expansion import VariableExpansion
+from keepstep.frameworks.gpu_presence import encode_gpu_assignment
+from keepstep.frameworks.registry import FRAMEWORKS, find_strategy
 from keepstep.protocol.protection import ProtectionLevel
-from keepstep.protocol.rank_config import TORCHRUN_VARIABLE, RankConfig, RankPosition, RestoreFrom
+from keepstep.protocol.rank_config import TORCHRUN_VARIABLE, RankConfig, RankPosition, RestoreConfig
 from keepstep.protocol.report import Source
-from keepstep.protocol.roles import serves
+from keepstep.protocol.roles import is_serving_role
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.group_spec import GroupSpec
-from workers.preparation.runtime import NODE_RUNTIME, Runtime
-from workers.preparation.working_dir import home_of, saved_folder
+from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
+from workers.preparation.working_dir import job_home, saved_folder
 from workers.storage.folders import local_path
 from workers.system.processes import CLUSTER_MARK, MARK
 from workers.system.unix_users import JOBS_HOME
@@ -27,13 +27,24 @@ from workers.system.unix_users import JOBS_HOME
 # With Ray's variables, a script's ray.init() would join our cluster. The others are Ray's defaults for workers, not the user's choice.
 _REMOVED_PREFIXES = ("RAY_", "PYTHONBREAKPOINT", "OMP_NUM_THREADS", "KEEPSTEP_")
 # With these, a process could write a rank's snapshots and status, or take its place in the group.
-_RANK_ONLY = frozenset({
-    "KEEPSTEP_SHM", "KEEPSTEP_RESTORE", "KEEPSTEP_STORE_SECRET", "KEEPSTEP_NEIGHBOR", "KEEPSTEP_TRIAL", "KEEPSTEP_ROLE", "MASTER_ADDR",
-    "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE", TORCHRUN_VARIABLE, *(name for row in FRAMEWORKS.values() for name in row.reserved),
-})  # fmt: skip
+_RANK_ONLY = frozenset(
+    {
+        "KEEPSTEP_SHM",
+        "KEEPSTEP_RESTORE",
+        "KEEPSTEP_STORE_SECRET",
+        "KEEPSTEP_NEIGHBOR",
+        "KEEPSTEP_TRIAL",
+        "KEEPSTEP_ROLE",
+        "MASTER_ADDR",
+        "MASTER_PORT",
+        "TORCHELASTIC_USE_AGENT_STORE",
+        TORCHRUN_VARIABLE,
+        *(name for row in FRAMEWORKS.values() for name in row.reserved),
+    }
+)
 
 
-def node_environment(base: Mapping[str, str], runtime: Runtime = NODE_RUNTIME) -> dict[str, str]:
+def node_environment(base: Mapping[str, str], runtime: PreparedRuntime = NODE_RUNTIME) -> dict[str, str]:
     """Return the part of a launcher's environment that is the same for all jobs of a runtime. ``base``: that of a Ray worker."""
     env = {k: v for k, v in base.items() if not k.startswith(_REMOVED_PREFIXES)}
     if CLUSTER_MARK in base:
@@ -57,7 +68,7 @@ def launcher_environment(
     mark: str,
     interface: str | None,
     tmp: str,
-    runtime: Runtime = NODE_RUNTIME,
+    runtime: PreparedRuntime = NODE_RUNTIME,
     nccl_file: bool = False,
 ) -> dict[str, str]:
     """Return the environment of the launcher, which all processes of the node inherit. ``mark``: see ``processes.node_mark``.
@@ -70,7 +81,7 @@ def launcher_environment(
     if interface is not None and not nccl_file:
         env.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")  # "=": this interface only, not all with that prefix
     env.update(assigned_gpus(spec.resources.gpus_per_node, base))
-    env.update(given_variable(spec.resources.gpus_per_node, env))
+    env.update(encode_gpu_assignment(spec.resources.gpus_per_node, env))
     env.update(confine_variables(spec.env, spec.resources.gpus_per_node, base))
     env[MARK] = mark
     env["KEEPSTEP_JOB_ID"] = spec.job_id
@@ -94,19 +105,19 @@ def rank_environment(
     if local_path(spec.storage_url) or not spec.resources.gpus_per_node or spec.resources.nodes == 1:
         env["KEEPSTEP_CACHE_DIR"] = os.path.join(os.path.dirname(saved), "cache")
     torchrun = {name: env[f"KEEPSTEP_{name}"] for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK")}
-    torchrun |= _torchrun(spec, position, rank, order)
+    torchrun |= _torchrun_variables(spec, position, rank, order)
     env[TORCHRUN_VARIABLE] = json.dumps(torchrun)
-    if strategy_of(spec.framework, spec.strategy).always_distributed or spec.world_size > 1 or spec.resources.nodes > len(spec.nodes):
-        env |= torchrun | _accelerate(spec)
-    if peer_variables := strategy_of(spec.framework, spec.strategy).peer_variables:
+    if find_strategy(spec.framework, spec.strategy).always_distributed or spec.world_size > 1 or spec.resources.nodes > len(spec.nodes):
+        env |= torchrun | _accelerate_variables(spec)
+    if peer_variables := find_strategy(spec.framework, spec.strategy).peer_variables:
         env |= peer_variables(order.peers, rank, spec.roles)
     return env
 
 
-def expand_for_rank(of_job: Mapping[str, str], of_node: Mapping[str, str], of_rank: Mapping[str, str]) -> Expansion:
+def expand_for_rank(of_job: Mapping[str, str], of_node: Mapping[str, str], of_rank: Mapping[str, str]) -> VariableExpansion:
     """Expand the job's ``env``. It cannot copy KeepStep's private variables, because ``exec`` would get the copies."""
     public = {name: value for name, value in of_rank.items() if not (name in _RANK_ONLY and name.startswith("KEEPSTEP_"))}
-    return Expansion(of_job, {**of_node, **public})
+    return VariableExpansion(of_job, {**of_node, **public})
 
 
 def exec_environment(of_rank: Mapping[str, str]) -> dict[str, str]:
@@ -116,10 +127,10 @@ def exec_environment(of_rank: Mapping[str, str]) -> dict[str, str]:
 
 def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder, shm: str, staged: str | None) -> RankConfig:
     per_node, role, restore = spec.resources.processes_per_node, spec.role_of(rank), order.restore
-    size = spec.processes if serves(role) else spec.world_size  # training ranks do not count the serving ones
+    size = spec.processes if is_serving_role(role) else spec.world_size  # training ranks do not count the serving ones
     every, snapshot_every = spec.checkpoint.every_steps, spec.checkpoint.snapshot_every_steps
     folders = _source_folders(spec, restore.step)
-    restore_from = RestoreFrom(restore.step, str(restore.source), staged, restore.world_size, folders, restore.newest_step)
+    restore_from = RestoreConfig(restore.step, str(restore.source), staged, restore.world_size, folders, restore.newest_step)
     return RankConfig(
         place=RankPosition(rank, size, local_rank, min(per_node, size), order.generation),
         framework=spec.framework,
@@ -156,11 +167,11 @@ def _source_folders(spec: GroupSpec, step: int) -> list[str] | None:
         return []
     if os.path.basename(spec.parent_url or "") == origin.job_id:
         return None
-    work = home_of(origin.url.rsplit("/", 2)[0], origin.job_id) / "work"
+    work = job_home(origin.url.rsplit("/", 2)[0], origin.job_id) / "work"
     return [str(work), str(saved_folder(work))]
 
 
-def _torchrun(spec: GroupSpec, position: int, rank: int, order: LaunchOrder) -> dict[str, str]:
+def _torchrun_variables(spec: GroupSpec, position: int, rank: int, order: LaunchOrder) -> dict[str, str]:
     env = {
         "GROUP_RANK": str(position),
         "GROUP_WORLD_SIZE": str(len(spec.nodes)),
@@ -178,7 +189,7 @@ def _torchrun(spec: GroupSpec, position: int, rank: int, order: LaunchOrder) -> 
     return env
 
 
-def _accelerate(spec: GroupSpec) -> dict[str, str]:
+def _accelerate_variables(spec: GroupSpec) -> dict[str, str]:
     """Without GPUs, accelerate and the Trainer need a variable, or else each rank trains alone."""
     if spec.resources.gpus_per_node:
         return {}

@@ -18,14 +18,14 @@ import psutil
 
 from keepstep.frameworks.registry import BASES
 from keepstep.launcher.preload.libraries import KNOWN
-from keepstep.launcher.warm.rules import WarmState, to_end
-from keepstep.launcher.warm.warm_launcher import LIBRARIES, LOCK, SOCKET, UNUSABLE, framework_of
+from keepstep.launcher.warm.rules import WarmLauncherState, choose_launchers_to_end
+from keepstep.launcher.warm.warm_launcher import LIBRARIES, LOCK, SOCKET, UNUSABLE, framework_of_home
 from workers.contract.health import WarmUsage
-from workers.system.descriptors import closing
+from workers.system.descriptors import closing_fd
 from workers.system.file_rights import FileUser, file_rights_of
 from workers.system.private_files import is_own_folder, remove_own
 from workers.system.processes import CONTAINER_PREFIX, TMP
-from workers.system.unix_users import of_other_users, remove_as
+from workers.system.unix_users import list_user_folders, remove_as_user
 
 KEEP_FOLDER_S = 600.0  # after its last use, so that an operator can read the log of a failed start
 MOST_FOLDERS = 500  # of one user, in one pass
@@ -36,7 +36,7 @@ _LIBRARIES = frozenset[str]().union(*KNOWN.values())
 
 def find_process(home: Path, uid: int) -> psutil.Process | None:
     """Return the process of this user that holds the lock in ``home``. Raises OSError and psutil.Error."""
-    with contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess), closing(os.open(home / LOCK, _READ)) as lock:
+    with contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess), closing_fd(os.open(home / LOCK, _READ)) as lock:
         kind, *_, pid = _FLOCK.unpack(fcntl.fcntl(lock, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)))
         if kind != fcntl.F_UNLCK and pid > 0 and (process := psutil.Process(pid)).uids().real == uid:
             return process
@@ -53,9 +53,16 @@ def last_use(home: Path) -> float:
 def trim_launchers(
     folder: Path, allowed: Collection[str] = BASES, memory_percent: float = 0.0, end_libraries: bool = False
 ) -> tuple[WarmUsage, ...]:
-    """Apply ``to_end``, and return the launchers that stay. Running jobs need none of them. ``folder``: see ``node_folder``."""
+    """Apply ``choose_launchers_to_end``, and return the launchers that stay.
+
+    Running jobs need none of them. ``folder``: see ``node_folder``.
+    """
     running = list(_survey(folder))
-    ended = to_end([state for _, state, _ in running], allowed, psutil.virtual_memory().total, memory_percent) if running else []
+    ended = (
+        choose_launchers_to_end([state for _, state, _ in running], allowed, psutil.virtual_memory().total, memory_percent)
+        if running
+        else []
+    )
     kept = []
     for process, state, libraries in running:
         if state in ended or (end_libraries and libraries):
@@ -66,15 +73,15 @@ def trim_launchers(
     return tuple(kept)
 
 
-def _survey(folder: Path) -> Iterator[tuple[psutil.Process, WarmState, tuple[str, ...]]]:
+def _survey(folder: Path) -> Iterator[tuple[psutil.Process, WarmLauncherState, tuple[str, ...]]]:
     """Yield each running launcher with its libraries. Remove abandoned folders on the way."""
     in_containers = TMP.glob(f"{CONTAINER_PREFIX}*") if is_own_folder(TMP) else ()
     ours = [folder, *(root / folder.name for root in in_containers)]
-    owners = dict.fromkeys(ours, os.geteuid()) | {root / folder.name: uid for root, uid in of_other_users(TMP).items()}
+    owners = dict.fromkeys(ours, os.geteuid()) | {root / folder.name: uid for root, uid in list_user_folders(TMP).items()}
     for parent, uid in owners.items():
         running, abandoned = [], []
         with contextlib.suppress(OSError), file_rights_of(None if parent in ours else FileUser(uid, uid)), os.scandir(parent) as entries:
-            for home in sorted(home for home in map(Path, islice(entries, MOST_FOLDERS)) if framework_of(home) in BASES):
+            for home in sorted(home for home in map(Path, islice(entries, MOST_FOLDERS)) if framework_of_home(home) in BASES):
                 with contextlib.suppress(OSError, psutil.Error):
                     if (process := find_process(home, uid)) is not None:
                         running.append((process, _read_state(home, process), _read_libraries(home)))
@@ -84,17 +91,17 @@ def _survey(folder: Path) -> Iterator[tuple[psutil.Process, WarmState, tuple[str
             for home in abandoned:
                 remove_own(home)
         else:
-            remove_as(uid, abandoned)
+            remove_as_user(uid, abandoned)
         yield from running
 
 
-def _read_state(home: Path, process: psutil.Process) -> WarmState:
+def _read_state(home: Path, process: psutil.Process) -> WarmLauncherState:
     importing_s = 0.0 if (home / SOCKET).exists() else max(1.0, time.time() - process.create_time())
-    return WarmState(framework_of(home), last_use(home), process.memory_info().rss, importing_s, process.uids().real)
+    return WarmLauncherState(framework_of_home(home), last_use(home), process.memory_info().rss, importing_s, process.uids().real)
 
 
 def _read_libraries(home: Path) -> tuple[str, ...]:
-    with contextlib.suppress(OSError), closing(os.open(home / LIBRARIES, _READ)) as file:
+    with contextlib.suppress(OSError), closing_fd(os.open(home / LIBRARIES, _READ)) as file:
         return tuple(sorted(_LIBRARIES.intersection(os.read(file, 1000).decode(errors="replace").split())))
     return ()
 
@@ -104,6 +111,6 @@ def _is_abandoned(home: Path) -> bool:
     stays_off = home.name.count("-") < 2 and (home / UNUSABLE).exists()  # a base launcher
     if stays_off or time.time() - last_use(home) < KEEP_FOLDER_S:
         return False
-    with closing(os.open(home, _READ)) as folder:
+    with closing_fd(os.open(home, _READ)) as folder:
         fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
     return True

@@ -20,11 +20,11 @@ from pathlib import Path
 import psutil
 
 from keepstep.accelerators.vendors import NO_GPUS
-from keepstep.frameworks.registry import base_of
+from keepstep.frameworks.registry import base_framework
 from keepstep.launcher.container import KEEP_WHILE
 from keepstep.launcher.launcher import START_SCRIPT
 from keepstep.launcher.warm.imports import MARK_ROOM, MARK_ROOM_BYTES
-from keepstep.launcher.warm.rules import STUCK_S, THREADS, import_environment, refusal
+from keepstep.launcher.warm.rules import STUCK_S, THREADS, find_refusal_reason, import_environment
 from keepstep.launcher.warm.warm_launcher import (
     CAREFUL,
     LOCK,
@@ -35,31 +35,31 @@ from keepstep.launcher.warm.warm_launcher import (
     UNUSABLE,
     is_same_user,
     make_home,
-    socket_path,
+    short_socket_path,
 )
-from keepstep.protocol import VersionMismatch
+from keepstep.protocol import ProtocolVersionError
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
     LauncherExited,
     LauncherForked,
     LauncherImporting,
     LauncherRefused,
-    Message,
+    ProtocolMessage,
     StartLauncher,
     decode_untrusted,
-    encode,
+    encode_message,
 )
-from keepstep.system.process_tree import not_adopting
+from keepstep.system.process_tree import suspend_adoption
 from workers.contract.group_spec import GroupSpec
 from workers.launchers.rank_environment import node_environment
 from workers.launchers.warm_inventory import find_process, last_use, trim_launchers
-from workers.preparation.runtime import NODE_RUNTIME, Runtime
-from workers.system.background import in_thread
+from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
+from workers.system.background import run_in_thread
 from workers.system.memory_limits import LauncherCgroups
 from workers.system.private_files import make_private
 from workers.system.processes import CLUSTER_MARK, SEPARATE_MARK, TMP, container_folder
 from workers.system.ray_settings import copy_parent_settings, find_raylet
-from workers.system.unix_users import own
+from workers.system.unix_users import user_folder
 
 IMPORT_S = 60.0  # no job waits for a base launcher that has imported for longer
 IMPORT_POLL_S = 0.02
@@ -69,15 +69,15 @@ MOST_ALIKE = 8  # warm launchers of one project, runtime and set of GPUs; a new 
 FAILURES = (OSError, psutil.Error, subprocess.SubprocessError)
 
 
-class NotWarm(Exception):
+class WarmStartError(Exception):
     """The job's launcher has to start cold. The message says why."""
 
 
-class Mismatch(NotWarm):
+class ImportMismatchError(WarmStartError):
     """The warm launcher works, but its imports do not fit the job."""
 
 
-class _Importing(NotWarm):
+class _StillImportingError(WarmStartError):
     """See LauncherImporting."""
 
 
@@ -90,8 +90,8 @@ def node_folder() -> Path:
 
     is_shared = CLUSTER_MARK in os.environ and SEPARATE_MARK not in os.environ
     name = "warm" if is_shared else f"warm-{ray.get_runtime_context().get_node_id()[:12]}"
-    if own(TMP) != TMP:
-        return own(TMP) / name
+    if user_folder(TMP) != TMP:
+        return user_folder(TMP) / name
     return Path(_global_node.get_session_dir_path()).resolve() / name
 
 
@@ -133,7 +133,9 @@ class WarmLauncher:
 
     It is the base launcher of a framework and runtime, unless it is a ``_sibling`` that imports for a job."""
 
-    def __init__(self, folder: Path, framework: str, runtime: Runtime = NODE_RUNTIME, cgroups: LauncherCgroups | None = None) -> None:
+    def __init__(
+        self, folder: Path, framework: str, runtime: PreparedRuntime = NODE_RUNTIME, cgroups: LauncherCgroups | None = None
+    ) -> None:
         self._cgroups, self._framework = cgroups, framework
         self.runtime, self._folder = runtime, folder
         self.home = folder / (framework if runtime == NODE_RUNTIME else f"{framework}-{runtime.key}")
@@ -159,7 +161,7 @@ class WarmLauncher:
         env = import_environment(job.env if job else self._environment(), str(self.home / "tmp"))
         if self.runtime.container is not None:
             env[KEEP_WHILE] = str(self.home / LOCK)
-        with open(self.home / LOG, "wb") as log, not_adopting():
+        with open(self.home / LOG, "wb") as log, suspend_adoption():
             subprocess.run(
                 self.runtime.command(START_SCRIPT, "warm", str(self.home)),
                 env=env | {MARK_ROOM: " " * MARK_ROOM_BYTES},
@@ -193,13 +195,13 @@ class WarmLauncher:
             homes = sorted(self.home.parent.glob(f"{family}*"), key=last_use, reverse=True)
             ready = [other for home in homes if (other := self._sibling(home.name)).is_ready]
             for place, other in enumerate(ready, 1):
-                with contextlib.suppress(NotWarm, *FAILURES):
+                with contextlib.suppress(WarmStartError, *FAILURES):
                     return await other._fork_when_ready(link, request)
                 if other.home == own.home or place >= MOST_ALIKE:
                     await other._end()
             return await self._import_and_fork(own, link, request)
         except FAILURES as error:
-            raise NotWarm(f"the warm launcher cannot be used: {error}") from error
+            raise WarmStartError(f"the warm launcher cannot be used: {error}") from error
 
     def _sibling(self, name: str) -> WarmLauncher:
         sibling = copy.copy(self)
@@ -208,31 +210,31 @@ class WarmLauncher:
 
     async def _import_and_fork(self, own: WarmLauncher, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
         """Let ``own`` import what this one lacks. To wait for that takes hardly longer than our own import, and the next job profits."""
-        if (mismatch := refusal(request.env, self._environment())) is None:
+        if (mismatch := find_refusal_reason(request.env, self._environment())) is None:
             await self._ensure_started()
             try:
                 return await self._fork_when_ready(link, replace(request, home="" if own.unusable else str(own.home)), IMPORT_S)
-            except _Importing:
+            except _StillImportingError:
                 pass
-            except Mismatch as reason:
+            except ImportMismatchError as reason:
                 mismatch = str(reason)
         try:
             if mismatch is not None:
                 await own._ensure_started(request)
             launcher = await own._fork_first(link, request)
-        except (NotWarm, *FAILURES):
+        except (WarmStartError, *FAILURES):
             if mismatch is not None:
-                raise NotWarm(mismatch) from None
+                raise WarmStartError(mismatch) from None
             return await self._fork_when_ready(link, request, IMPORT_S)  # it imports the libraries itself, and reports their problems
         launcher.not_warm = mismatch
         return launcher
 
     async def _fork_first(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
         """Fork for the job for which it is importing."""
-        await in_thread(trim_launchers, self._folder)
+        await run_in_thread(trim_launchers, self._folder)
         try:
             await self._until_ready(STUCK_S)
-        except NotWarm:
+        except WarmStartError:
             if not (self.home / CAREFUL).exists():
                 raise
             await self._ensure_started(request)
@@ -240,8 +242,8 @@ class WarmLauncher:
 
     async def _ensure_started(self, job: StartLauncher | None = None) -> None:
         if self.process() is None and self.unusable is None:
-            await in_thread(self.start, job)
-            await in_thread(trim_launchers, self._folder)
+            await run_in_thread(self.start, job)
+            await run_in_thread(trim_launchers, self._folder)
 
     async def _end(self) -> None:
         with contextlib.suppress(*FAILURES):
@@ -259,29 +261,29 @@ class WarmLauncher:
                 return await self._ask(link, request)
         except TimeoutError:
             await self._end()  # or every later job would wait too
-            raise NotWarm(f"the warm launcher did not answer within {FORK_S:g} s, so KeepStep ended it") from None
+            raise WarmStartError(f"the warm launcher did not answer within {FORK_S:g} s, so KeepStep ended it") from None
 
     async def _until_ready(self, import_s: float) -> None:
         while (process := self.process()) is not None:
             if process.status() == psutil.STATUS_STOPPED:
                 process.kill()
-                raise NotWarm("the warm launcher was frozen, so KeepStep ended it")
+                raise WarmStartError("the warm launcher was frozen, so KeepStep ended it")
             if self.is_ready:
                 return
             if time.time() - process.create_time() > import_s:
-                raise NotWarm(f"the warm launcher has been importing for more than {import_s:g} s")
+                raise WarmStartError(f"the warm launcher has been importing for more than {import_s:g} s")
             await asyncio.sleep(IMPORT_POLL_S)
-        raise NotWarm(self.unusable or f"the warm launcher exited; see {self.home / LOG} on the node")
+        raise WarmStartError(self.unusable or f"the warm launcher exited; see {self.home / LOG} on the node")
 
     async def _ask(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
             connection.setblocking(False)
-            with socket_path(self.home) as path:
+            with short_socket_path(self.home) as path:
                 connection.connect(path)
             if not is_same_user(connection):
-                raise NotWarm(f"another user listens in {self.home}")
-            connection.send(encode(request))
-            answer = await _forked(connection)
+                raise WarmStartError(f"another user listens in {self.home}")
+            connection.send(encode_message(request))
+            answer = await _await_fork(connection)
             launcher = psutil.Process(answer.pid)
             os.utime(self.home)
             for pid in (answer.pid, answer.reaper):
@@ -295,7 +297,7 @@ class WarmLauncher:
 class ContainerLauncher(WarmLauncher):
     """The warm launchers of a job with an image. Each needs a container with that job's mounts, so none is a base launcher."""
 
-    def __init__(self, folder: Path, framework: str, runtime: Runtime, job_id: str) -> None:
+    def __init__(self, folder: Path, framework: str, runtime: PreparedRuntime, job_id: str) -> None:
         super().__init__(folder, framework, runtime)
         self.home = container_folder(job_id) / folder.name / framework
 
@@ -303,9 +305,9 @@ class ContainerLauncher(WarmLauncher):
         container = self.runtime.container
         assert container is not None
         try:
-            mounted = await in_thread(_identify_files, container.mounts)  # an older container still sees what has been replaced
+            mounted = await run_in_thread(_identify_files, container.mounts)  # an older container still sees what has been replaced
         except OSError as error:
-            raise NotWarm(f"a folder of its container cannot be used: {error}") from error
+            raise WarmStartError(f"a folder of its container cannot be used: {error}") from error
         return await super().fork(link, replace(request, env=container.drop_hidden(request.env)), _digest(project, *mounted))
 
     async def _import_and_fork(self, own: WarmLauncher, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
@@ -317,29 +319,29 @@ def _identify_files(paths: list[str]) -> list[str]:
     return [f"{info.st_dev}:{info.st_ino}" for info in map(os.stat, paths)]
 
 
-def warm_launcher_for(spec: GroupSpec, runtime: Runtime, cgroups: LauncherCgroups | None) -> WarmLauncher | None:
+def warm_launcher_for(spec: GroupSpec, runtime: PreparedRuntime, cgroups: LauncherCgroups | None) -> WarmLauncher | None:
     """In a Ray worker, return the warm launcher that a job's launchers start from; None if they start cold."""
     if not spec.warm:
         return None
     if runtime.container is None:
-        return WarmLauncher(node_folder(), base_of(spec.framework), runtime, cgroups)
+        return WarmLauncher(node_folder(), base_framework(spec.framework), runtime, cgroups)
     if str(container_folder(spec.job_id)) not in runtime.container.mounts:  # in a warm-up, or with a Unix user
         return None
-    return ContainerLauncher(node_folder(), base_of(spec.framework), runtime, spec.job_id)
+    return ContainerLauncher(node_folder(), base_framework(spec.framework), runtime, spec.job_id)
 
 
-async def _forked(connection: socket.socket) -> LauncherForked:
+async def _await_fork(connection: socket.socket) -> LauncherForked:
     """Wait for a warm launcher's answer. Raises NotWarm."""
     data = await asyncio.get_running_loop().sock_recv(connection, MESSAGE_BYTES)
     try:
-        answer = decode_untrusted(data, Message) if data else None
-    except VersionMismatch:
-        raise NotWarm("the warm launcher runs another version of KeepStep") from None
+        answer = decode_untrusted(data, ProtocolMessage) if data else None
+    except ProtocolVersionError:
+        raise WarmStartError("the warm launcher runs another version of KeepStep") from None
     match answer:
         case LauncherForked():
             return answer
         case LauncherRefused(reason):
-            raise NotWarm(reason) if reason == OUTDATED else Mismatch(reason)
+            raise WarmStartError(reason) if reason == OUTDATED else ImportMismatchError(reason)
         case LauncherImporting():
-            raise _Importing
-    raise NotWarm("the fork of the warm launcher exited")
+            raise _StillImportingError
+    raise WarmStartError("the fork of the warm launcher exited")

@@ -20,11 +20,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from keepstep.common.validation.secret_masking import Mask, Stream
-from workers.logs.fatal_lines import LastWords
-from workers.logs.object_store import RemoteLogs, RemoteParts
+from keepstep.common.validation.secret_masking import SecretMask, StreamMasker
+from workers.logs.fatal_lines import FatalLineBuffer
+from workers.logs.object_store import RemoteLogParts, RemoteLogs
 from workers.logs.parts import LogParts
-from workers.logs.progress_bars import folded_lines, without_overwritten
+from workers.logs.progress_bars import render_lines, without_overwritten
 
 CHUNK = 1 << 18
 PIPE_BYTES = 1 << 20
@@ -47,9 +47,9 @@ class _RankStream:
     rank: int
     fd: int
     path: Path
-    parts: LogParts | RemoteParts
-    masked: Stream
-    last_words: LastWords | None
+    parts: LogParts | RemoteLogParts
+    masked: StreamMasker
+    last_words: FatalLineBuffer | None
     lock: threading.Lock = field(default_factory=threading.Lock)
     tail: bytearray = field(default_factory=bytearray)
     queue: deque[tuple[bytes, int, int]] = field(default_factory=deque)  # the arguments of ``LogParts.write``
@@ -63,7 +63,7 @@ class _RankStream:
 class LogPump:
     """Moves output from the ranks' pipes to files. Calls ``problem`` once for each log that cannot be written. ``mask`` hides secrets."""
 
-    def __init__(self, problem: Callable[[int, str], None], mask: Mask, remote: RemoteLogs | None = None) -> None:
+    def __init__(self, problem: Callable[[int, str], None], mask: SecretMask, remote: RemoteLogs | None = None) -> None:
         self._parts = remote.parts if remote else LogParts
         self._problem = problem
         self._mask = mask
@@ -77,14 +77,14 @@ class LogPump:
         for run in (self._read_pipes, self._write_logs):
             threading.Thread(target=run, name=f"log{run.__name__}", daemon=True).start()
 
-    def open(self, rank: int, path: Path, last_words: LastWords | None = None) -> int:
+    def open(self, rank: int, path: Path, last_words: FatalLineBuffer | None = None) -> int:
         """Start a log at ``path``. Returns the write end for the rank; the caller must close it after the fork."""
         self.close(rank)
         read_end, write_end = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(read_end, False)
         with contextlib.suppress(OSError):  # a larger pipe needs fewer wake-ups
             fcntl.fcntl(read_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
-        stream = _RankStream(rank, read_end, path, self._parts(path), Stream(self._mask), last_words)
+        stream = _RankStream(rank, read_end, path, self._parts(path), StreamMasker(self._mask), last_words)
         self._enqueue(stream, b"")  # creates the file even if the rank prints nothing
         self._streams[rank] = self._by_fd[read_end] = stream
         self._notify_writer(stream)
@@ -98,7 +98,7 @@ class LogPump:
             return ""
         self._read_pipe(stream, 4 * PIPE_BYTES, QUEUE_BYTES + PIPE_BYTES)
         text = (bytes(stream.tail) + stream.masked.rest).decode("utf-8", "replace")
-        return "\n".join(folded_lines(text.removesuffix("\n"))[-TAIL_LINES:])
+        return "\n".join(render_lines(text.removesuffix("\n"))[-TAIL_LINES:])
 
     def progress(self, rank: int) -> object:
         """Return a value that changes whenever the rank prints."""

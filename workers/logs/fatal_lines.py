@@ -19,19 +19,19 @@ _GPU_ERRORS = (*dict.fromkeys(marker.encode() for vendor in VENDORS for marker i
 _EXCEPTION = re.compile(rb"^(?:\[rank\d+\]: )?(?:\w+\.)*[A-Z]\w*Error: ", re.MULTILINE)  # the end of a traceback
 
 
-class _Kept(NamedTuple):
+class _MarkedLine(NamedTuple):
     position: int  # of the marker in the output
     at: float
     text: bytes
 
 
-class LastWords:
+class FatalLineBuffer:
     """The newest line with each marker. One thread may feed it while another reads. Times are Unix times."""
 
     def __init__(self, has_gpus: bool = True) -> None:
         self._markers = (*_LOST_PEER, *_GPU_ERRORS) if has_gpus else _LOST_PEER
         self.printed_at = 0.0
-        self._kept: dict[bytes, _Kept] = {}
+        self._kept: dict[bytes, _MarkedLine] = {}
         self._end = b""  # of the output so far, because a line may arrive in pieces
         self._size = 0
 
@@ -47,10 +47,12 @@ class LastWords:
             if at >= 0:
                 start = max(text.rfind(b"\n", 0, at) + 1, text.rfind(b"\r", 0, at) + 1, at - BEFORE)
                 old = self._kept.get(marker)
-                self._kept[marker] = _Kept(offset + at, old.at if old and old.position == offset + at else now, text[start : at + AFTER])
+                self._kept[marker] = _MarkedLine(
+                    offset + at, old.at if old and old.position == offset + at else now, text[start : at + AFTER]
+                )
         self._end, self._size, self.printed_at = text[-BEFORE - AFTER :], self._size + len(data), now
 
-    def explaining(self, failed_at: float, step_at: float | None) -> str:
+    def find_failure_lines(self, failed_at: float, step_at: float | None) -> str:
         """Return the lines that may explain a failure. ``step_at``: when the rank finished its last step."""
         since = max(failed_at - RECENT_S, (step_at or 0.0) - SURVIVED_S)
         lines = (line for kept in sorted(self._kept.copy().values()) if kept.at >= since for line in _message(kept.text))

@@ -23,20 +23,20 @@ DROPPED = b"[keepstep: older output was dropped here]\n"
 
 
 @dataclass
-class _Part:
+class _RemoteLogPart:
     number: int
     data: bytearray = field(default_factory=bytearray)
     times: bytearray = field(default_factory=bytearray)
     stored: int = -1  # bytes of ``data``
 
 
-class RemoteParts:
+class RemoteLogParts:
     """The log at ``name`` in a job's folder. ``write`` and ``close`` work like those of LogParts, but only ``upload`` touches storage."""
 
     def __init__(self, storage_url: str, name: Path) -> None:
         self._url, self._name = storage_url, name
         self._lock = threading.Lock()
-        self._parts = [_Part(FIRST)]
+        self._parts = [_RemoteLogPart(FIRST)]
         self._skipped = 0
 
     def write(self, data: bytes, skipped: int, at: int) -> None:
@@ -48,7 +48,7 @@ class RemoteParts:
                     self._skipped += len(data)
                     return
                 if data:
-                    self._parts.append(part := _Part(part.number - 1))
+                    self._parts.append(part := _RemoteLogPart(part.number - 1))
             if data := (gap_mark(self._skipped) if self._skipped else b"") + data:
                 part.times += RECORD.pack(len(part.data), len(data), at)
                 part.data += data
@@ -81,11 +81,11 @@ class RemoteLogs:
 
     def __init__(self, storage_url: str, home: Path) -> None:
         self._url, self._home = storage_url, home
-        self._logs: dict[Path, RemoteParts] = {}
+        self._logs: dict[Path, RemoteLogParts] = {}
         self._uploading = threading.Lock()  # an older upload must not overtake a newer one
 
-    def parts(self, path: Path) -> RemoteParts:
-        return self._logs.setdefault(path, RemoteParts(self._url, path.relative_to(self._home)))
+    def parts(self, path: Path) -> RemoteLogParts:
+        return self._logs.setdefault(path, RemoteLogParts(self._url, path.relative_to(self._home)))
 
     def upload(self, tick: Callable[[], None]) -> None:
         """Store what is new. Raises the errors of storage."""

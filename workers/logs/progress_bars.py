@@ -13,7 +13,7 @@ _ERASE = re.compile(r"\x1b\[[02]?K")  # clears the line from the cursor on
 _OVERWRITTEN = re.compile(rb"^[^\n]*\r(?=[^\r\n])", re.MULTILINE)
 
 
-def folded(line: str) -> str:
+def render_line(line: str) -> str:
     """Return the final look of one line, including its newline. Colors stay with their characters."""
     if "\r" not in line and "\b" not in line:
         return line
@@ -33,9 +33,9 @@ def without_overwritten(data: bytes | bytearray) -> bytes:
     return _OVERWRITTEN.sub(b"", data)
 
 
-def folded_lines(text: str) -> list[str]:
+def render_lines(text: str) -> list[str]:
     """Return the lines as a terminal shows them, without newlines."""
-    return [folded(line) for line in text.split("\n")]
+    return [render_line(line) for line in text.split("\n")]
 
 
 def _cells(state: str) -> list[str]:

@@ -19,7 +19,7 @@ GONE = f"[keepstep: this log was removed, because the logs of a rank may take {R
 
 
 class RetentionSchedule:
-    """``remove_old`` looks at every generation. At each launch, it would make each recovery slower than the one before."""
+    """``remove_old_logs`` looks at every generation. At each launch, it would make each recovery slower than the one before."""
 
     def __init__(self) -> None:
         self._ranks: Sequence[int] = ()
@@ -33,7 +33,7 @@ class RetentionSchedule:
         return True
 
 
-def remove_old(home: Path, ranks: Sequence[int], generation: int) -> None:
+def remove_old_logs(home: Path, ranks: Sequence[int], generation: int) -> None:
     """Make room in the job's folder ``home`` for the logs of ``generation``. Raises OSError."""
     earlier = [found for found in _list_generations(LocalFolder(home).child("logs")) if found[0] < generation]
     earlier.sort(key=lambda found: found[0], reverse=True)

@@ -14,9 +14,9 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
-from workers.metrics.series import COUNT, EMPTY, MEAN, STEP, Series
+from workers.metrics.series import COUNT, EMPTY, MEAN, STEP, SeriesArray
 
-Values = NDArray[np.float64]
+MetricArray = NDArray[np.float64]
 STAGE = "stage"  # this metric numbers the stages of a job; 1 where it is missing
 _LOSS = re.compile(r"loss|\b(nll|ce|xent|cross ?entropy|r?mse|mae|ppl|perplexity|bpc|bpb)\b")
 _OTHER = re.compile(r"\b(scaler?|weight|time|seconds|secs?|s|ms|count|best|running|smooth(ed)?|ema|cum(ulative)?)\b")
@@ -29,7 +29,7 @@ SIGMAS = 5.0  # the loss must have fallen by this many times its recent spread
 
 
 @dataclass(frozen=True)
-class Resume:
+class ResumePoint:
     """``step``: training continued after it. ``earlier``: the same for earlier resumes."""
 
     step: int
@@ -37,7 +37,7 @@ class Resume:
 
 
 @dataclass(frozen=True)
-class Jump:
+class LossJump:
     metric: str
     old: float
     new: float
@@ -48,13 +48,13 @@ def is_loss(name: str) -> bool:
     return bool(_LOSS.search(words)) and not _OTHER.search(words)
 
 
-def find_jumps(old: Mapping[str, Series], new: Mapping[str, Series], resume: Resume) -> list[Jump]:
+def find_jumps(old: Mapping[str, SeriesArray], new: Mapping[str, SeriesArray], resume: ResumePoint) -> list[LossJump]:
     """Return the losses that jump in ``new``, the values since the resume. Only the first ones count, up to the largest of WINDOWS.
 
     ``old``: what earlier generations reported, including the steps that were lost. It may leave out the middle of a long job."""
     stage, jumps = _stages(new, np.array([resume.step + 1.0]))[0], []
     for name in filter(is_loss, new):
-        earlier, after = in_stage(old, name, stage), in_stage(new, name, stage)[: WINDOWS[-1]]
+        earlier, after = select_stage_series(old, name, stage), select_stage_series(new, name, stage)[: WINDOWS[-1]]
         before, lost = np.split(earlier, [earlier[:, STEP].searchsorted(resume.step, side="right")])
         if not np.isfinite(np.concatenate([before[-FEW:], lost, after])[:, MEAN]).all():
             continue  # NaN has its own event, and a script may change its course after a rollback
@@ -63,17 +63,17 @@ def find_jumps(old: Mapping[str, Series], new: Mapping[str, Series], resume: Res
     return jumps
 
 
-def _stages(metrics: Mapping[str, Series], steps: Values) -> Values:
+def _stages(metrics: Mapping[str, SeriesArray], steps: MetricArray) -> MetricArray:
     marks = metrics.get(STAGE, EMPTY)
     return np.append(1.0, marks[:, MEAN])[marks[:, STEP].searchsorted(steps, side="right")]
 
 
-def in_stage(metrics: Mapping[str, Series], name: str, stage: float) -> Series:
+def select_stage_series(metrics: Mapping[str, SeriesArray], name: str, stage: float) -> SeriesArray:
     series = metrics.get(name, EMPTY)
     return series.compress((series[:, COUNT] == 1) & (_stages(metrics, series[:, STEP]) == stage), axis=0)
 
 
-def _find_return_to_start(name: str, history: Series, after: Values, resume: Resume) -> Jump | None:
+def _find_return_to_start(name: str, history: SeriesArray, after: MetricArray, resume: ResumePoint) -> LossJump | None:
     """Return a jump if the loss is where training began, and has not been there since it fell."""
     before = history[:, MEAN]
     # Leave out earlier resumes, or one wrong resume would excuse the next.
@@ -87,11 +87,11 @@ def _find_return_to_start(name: str, history: Series, after: Values, resume: Res
         if gain > max(SIGMAS * _estimate_spread(before, width), NOTICEABLE * abs(end)) and abs(now - start) < gain / 3:
             has_fallen = np.logical_or.accumulate(levels < start - gain / 2)
             if (levels[has_fallen & is_undisturbed[: len(levels)]] < start - gain / 3).all():
-                return Jump(name, end, now)
+                return LossJump(name, end, now)
     return None
 
 
-def _estimate_spread(values: Values, width: int) -> float:
+def _estimate_spread(values: MetricArray, width: int) -> float:
     """Return the standard deviation of the difference between two medians of ``width`` values, raised for a short history."""
     noise = np.abs(np.diff(values[-RECENT:], 2)).mean() / 1.95  # a second difference of normal noise has this mean size
     return float(noise * np.sqrt(4 / width) * (1 + FEW / len(values)))

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 import numpy as np
 
 from workers.contract.agent_messages import LossRise
-from workers.metrics.loss_jumps import STAGE, Values, in_stage, is_loss
-from workers.metrics.series import EMPTY, MEAN, STEP, Series
+from workers.metrics.loss_jumps import STAGE, MetricArray, is_loss, select_stage_series
+from workers.metrics.series import EMPTY, MEAN, STEP, SeriesArray
 
 BLOCK, LASTING = 25, 3  # values in a level, which is their median; high levels in a row
 ABOVE_START, ABOVE_LOWEST, NEAR_ZERO = 2.0, 5.0, 0.01  # a high level exceeds both factors, and the last number
@@ -21,14 +21,14 @@ WOBBLE, CALM_SHARE = 0.25, 0.9  # a calm level exceeds the lowest before it by t
 FIRST_VALUES, RECENT_VALUES, MAX_LOSSES = 8 * BLOCK, 80 * BLOCK, 16  # that we remember
 
 
-class RiseWatch:
+class LossRiseWatch:
     """Follows the losses of one rank in ``generation``, within their newest stage."""
 
     def __init__(self, generation: int) -> None:
         self._generation, self._stage, self._step = generation, 1.0, 0.0
-        self._losses: dict[str, Series] = {}
+        self._losses: dict[str, SeriesArray] = {}
 
-    def add(self, metrics: Mapping[str, Series]) -> LossRise | None:
+    def add(self, metrics: Mapping[str, SeriesArray]) -> LossRise | None:
         """Take the values of new steps, and ignore the others. Return a rise that they have proved."""
         known_step = self._step
         self._step = max([known_step, *(series[-1, STEP] for series in metrics.values() if len(series))])
@@ -37,7 +37,7 @@ class RiseWatch:
         for name in filter(is_loss, metrics):
             if name in self._losses or len(self._losses) < MAX_LOSSES:
                 unseen = metrics[name][metrics[name][:, STEP].searchsorted(known_step) :]  # each flush repeats its whole segment
-                new = in_stage({**metrics, name: unseen}, name, self._stage)
+                new = select_stage_series({**metrics, name: unseen}, name, self._stage)
                 new = new[(new[:, STEP] > known_step) & np.isfinite(new[:, MEAN])]
                 self._losses[name] = np.concatenate([_shorten(self._losses.get(name, EMPTY)), new])
         return next(filter(None, (self._find_rise(name, known_step) for name in self._losses)), None)
@@ -59,21 +59,21 @@ class RiseWatch:
         return None
 
 
-def _shorten(series: Series) -> Series:
+def _shorten(series: SeriesArray) -> SeriesArray:
     surplus = max(0, len(series) - FIRST_VALUES - RECENT_VALUES) // BLOCK * BLOCK
     return np.delete(series, slice(FIRST_VALUES, FIRST_VALUES + surplus), axis=0)
 
 
-def _find_levels(series: Series) -> Values:
+def _find_levels(series: SeriesArray) -> MetricArray:
     return np.asarray(np.median(series[: len(series) // BLOCK * BLOCK, MEAN].reshape(-1, BLOCK), axis=1))
 
 
-def _find_start(series: Series) -> float:
+def _find_start(series: SeriesArray) -> float:
     """A loss may fall most of the way within its first block."""
     return float(max(np.median(series[:5, MEAN]), np.median(series[:BLOCK, MEAN])))
 
 
-def _is_calm(series: Series) -> bool:
+def _is_calm(series: SeriesArray) -> bool:
     if len(series) < BLOCK:
         return True
     levels = _find_levels(series)
@@ -81,7 +81,7 @@ def _is_calm(series: Series) -> bool:
     return bool(series[:, MEAN].min() >= 0 and is_calm.mean() >= CALM_SHARE)
 
 
-def _find_good_step(series: Series, levels: Values, limit: float) -> int:
+def _find_good_step(series: SeriesArray, levels: MetricArray, limit: float) -> int:
     """Return the step whose weights gave the last low value of the last low level, or of the block after it."""
     end = (np.flatnonzero(levels <= limit)[-1] + 2) * BLOCK
     return int(series[np.flatnonzero(series[:end, MEAN] <= limit)[-1], STEP]) - 1

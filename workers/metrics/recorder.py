@@ -34,12 +34,12 @@ from keepstep.rank.reporting.metric_buffer import (
     VALUES_AT,
 )
 from workers.contract.agent_messages import LossRise
-from workers.metrics.history import History
+from workers.metrics.history import SegmentStore
 from workers.metrics.loss_jumps import STAGE, is_loss
-from workers.metrics.loss_rises import MAX_LOSSES, RiseWatch
-from workers.metrics.resume_check import PAST_STEPS, ResumeCheck, read_around
+from workers.metrics.loss_rises import MAX_LOSSES, LossRiseWatch
+from workers.metrics.resume_check import PAST_STEPS, LossJumpCheck, read_around_resume
 from workers.metrics.segment import LATEST, MAX_POINTS
-from workers.metrics.series import Series, between, from_values
+from workers.metrics.series import SeriesArray, build_series, slice_series
 
 _log = logging.getLogger(__name__)
 FLUSH_S = 1.0
@@ -48,12 +48,12 @@ CLOSE_S = 3.0  # for storage to accept the last values
 CHECK_S = 2.0  # for the check of a resume that came just before the job's end
 
 
-class _Buffer:
+class _MetricBufferReader:
     """The agent's side of a metric buffer. It does not map the file, because a script that truncates it would crash the agent."""
 
     def __init__(self, path: Path, is_last_rank: bool) -> None:
         self.is_last_rank = is_last_rank
-        self.watch: RiseWatch | None = None
+        self.watch: LossRiseWatch | None = None
         self.path, self.file = path, os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
         self.stored = -1  # how many of its values are in storage; -1 before the first flush
 
@@ -84,10 +84,10 @@ class MetricRecorder:
     ) -> None:
         self._require_mounted = require_mounted
         self._shm, self._url, self._attempt, self._mask = shm, storage_url, attempt, mask
-        self.check = ResumeCheck()
+        self.check = LossJumpCheck()
         self.rise: LossRise | None = None  # the newest
         self._waiting: list[threading.Event] = []  # for the next flush
-        self._buffers: dict[tuple[int, bool], _Buffer] = {}  # by generation, and whether it is the last rank's
+        self._buffers: dict[tuple[int, bool], _MetricBufferReader] = {}  # by generation, and whether it is the last rank's
         self._lock = threading.Lock()  # for ``_buffers`` and ``_waiting``; never held while we use storage
         self._wake = threading.Event()
         self._finished = -1  # set by ``finish_check``
@@ -168,19 +168,19 @@ class MetricRecorder:
                     os.close(self._buffers.pop((generation, buffer.is_last_rank)).file)
         self.check.compare(newest=buffers[-1][0] if buffers else 0)
         for is_last_rank in {buffer.is_last_rank for _, buffer in buffers if began}:
-            History(self._url, is_last_rank=is_last_rank).compact()
+            SegmentStore(self._url, is_last_rank=is_last_rank).compact()
         return began
 
-    def _open_buffers(self) -> list[tuple[int, _Buffer]]:
+    def _open_buffers(self) -> list[tuple[int, _MetricBufferReader]]:
         with self._lock:
             for name in () if self._is_draining else glob.glob(NodeFiles(self._shm).metrics("*").name, root_dir=self._shm):
                 with contextlib.suppress(OSError, ValueError):
                     generation, is_last_rank = int(name.split("-")[1]), name.endswith("-last")
                     if (generation, is_last_rank) not in self._buffers:
-                        self._buffers[generation, is_last_rank] = _Buffer(self._shm / name, is_last_rank)
+                        self._buffers[generation, is_last_rank] = _MetricBufferReader(self._shm / name, is_last_rank)
             return [(generation, buffer) for (generation, _), buffer in sorted(self._buffers.items())]
 
-    def _store_segment(self, generation: int, buffer: _Buffer) -> bool:
+    def _store_segment(self, generation: int, buffer: _MetricBufferReader) -> bool:
         """Write the buffer's oldest segment if it has changed. Returns whether another one follows."""
         first_step, _, written, freed = buffer.header()
         if not first_step or written == buffer.stored or not 0 <= written - freed <= CAPACITY:
@@ -191,7 +191,7 @@ class MetricRecorder:
         names = [self._mask(name).encode()[:MAX_NAME_BYTES].decode(errors="ignore") for name in buffer.names(buffer.header()[NAMES])]
         start, metrics = int(values[0, 0]) if freed else first_step, _by_name(names, values)
         self._require_mounted()
-        History(self._url, is_last_rank=buffer.is_last_rank).write(self._attempt, generation, start, metrics)
+        SegmentStore(self._url, is_last_rank=buffer.is_last_rank).write(self._attempt, generation, start, metrics)
         if not buffer.is_last_rank:
             self.check.add(generation, start, metrics)
         if losses := [*filter(is_loss, metrics)][:MAX_LOSSES]:
@@ -208,22 +208,22 @@ class MetricRecorder:
         if resume is None or any(buffer.watch for number, buffer in self._open_buffers() if number == generation):
             return
         for is_last_rank in (False, True):
-            if losses := [*filter(is_loss, History(self._url, is_last_rank=is_last_rank).names())][:MAX_LOSSES]:
+            if losses := [*filter(is_loss, SegmentStore(self._url, is_last_rank=is_last_rank).names())][:MAX_LOSSES]:
                 self._begin_watch(generation, is_last_rank, {*losses, STAGE}, resume.step + 1)
 
-    def _begin_watch(self, generation: int, is_last_rank: bool, names: set[str], first_step: int) -> RiseWatch:
+    def _begin_watch(self, generation: int, is_last_rank: bool, names: set[str], first_step: int) -> LossRiseWatch:
         """Return a watch that knows the losses from before a restart. Report their rise, because its alarm may have been lost."""
-        watch, history = RiseWatch(generation), History(self._url, (self._attempt, generation), is_last_rank)
+        watch, history = LossRiseWatch(generation), SegmentStore(self._url, (self._attempt, generation), is_last_rank)
         if first_step > 1 and (starts := history.starts()):
-            earlier = read_around(history, names, min(starts.values()), first_step - 1)
+            earlier = read_around_resume(history, names, min(starts.values()), first_step - 1)
             for last in (first_step - PAST_STEPS // 2, first_step - 1):  # an older rise may only be the gap in what we have read
-                rise = watch.add({name: between(series, 0, last) for name, series in earlier.items()})
+                rise = watch.add({name: slice_series(series, 0, last) for name, series in earlier.items()})
             self.rise = replace(rise, is_from_history=True) if rise else self.rise
         return watch
 
 
-def _by_name(names: list[str], values: NDArray[np.float64]) -> dict[str, Series]:
+def _by_name(names: list[str], values: NDArray[np.float64]) -> dict[str, SeriesArray]:
     """Split a buffer's values into series. If masking made two names equal, the later one wins."""
     steps, times, numbers, readings = values.take(values[:, 2].astype(np.uint16).argsort(kind="stable"), axis=0).T
-    parts = np.split(from_values(steps, times.clip(0, LATEST), readings), numbers.searchsorted(range(1, len(names))))
+    parts = np.split(build_series(steps, times.clip(0, LATEST), readings), numbers.searchsorted(range(1, len(names))))
     return {name: series for name, series in zip(names, parts, strict=False) if len(series)}

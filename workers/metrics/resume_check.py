@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from workers.contract.group_spec import GroupSpec
-from workers.metrics.history import History
-from workers.metrics.loss_jumps import STAGE, WINDOWS, Jump, Resume, find_jumps, is_loss
-from workers.metrics.series import EMPTY, STEP, Series, between
+from workers.metrics.history import SegmentStore
+from workers.metrics.loss_jumps import STAGE, WINDOWS, LossJump, ResumePoint, find_jumps, is_loss
+from workers.metrics.series import EMPTY, STEP, SeriesArray, slice_series
 
 _log = logging.getLogger(__name__)
 START_STEPS, PAST_STEPS, NEW_STEPS = 200, 2000, 200  # to read: the job's first steps, those before the resume, those after it
@@ -19,39 +19,39 @@ MAX_METRICS, MAX_NAMED = 16, 3  # to compare; to name in the warning
 
 
 @dataclass
-class _Pending:
+class _PendingResume:
     """A resume after ``step`` that may still turn out to be wrong."""
 
     spec: GroupSpec
     step: int
-    new: dict[str, Series] = field(default_factory=dict)
-    old: dict[str, Series] = field(default_factory=dict)
+    new: dict[str, SeriesArray] = field(default_factory=dict)
+    old: dict[str, SeriesArray] = field(default_factory=dict)
     changed: bool = False  # ``new``, since the last comparison
     complete: bool = False
     failed: bool = False
 
 
-class ResumeCheck:
+class LossJumpCheck:
     """``warnings``: (the generation before the resume, text) for each resume at which a curve jumped, oldest first."""
 
     def __init__(self) -> None:
         self.warnings: list[tuple[int, str]] = []
-        self.pending: dict[int, _Pending] = {}  # by generation
+        self.pending: dict[int, _PendingResume] = {}  # by generation
 
     def launched(self, spec: GroupSpec, generation: int, step: int) -> None:
         """Expect the metrics of a generation that continues after ``step``. 0: from scratch, or rank 0 runs on another node."""
         if step:
-            self.pending[generation] = _Pending(spec, step)
+            self.pending[generation] = _PendingResume(spec, step)
 
-    def add(self, generation: int, first_step: int, metrics: Mapping[str, Series]) -> None:
+    def add(self, generation: int, first_step: int, metrics: Mapping[str, SeriesArray]) -> None:
         """Take all values that a generation has reported from ``first_step`` on."""
         pending = self.pending.get(generation)
         if pending is None or first_step != pending.step + 1:  # also if the script has restored nothing
             return
         names = [*filter(is_loss, metrics)][:MAX_METRICS]
-        new = {name: between(metrics.get(name, EMPTY), 0, pending.step + NEW_STEPS)[: WINDOWS[-1]].copy() for name in names}
+        new = {name: slice_series(metrics.get(name, EMPTY), 0, pending.step + NEW_STEPS)[: WINDOWS[-1]].copy() for name in names}
         pending.changed |= sum(map(len, new.values())) > sum(len(pending.new[name]) for name in pending.new.keys() - {STAGE})
-        pending.new = new | {STAGE: between(metrics.get(STAGE, EMPTY), 0, pending.step + NEW_STEPS).copy()}
+        pending.new = new | {STAGE: slice_series(metrics.get(STAGE, EMPTY), 0, pending.step + NEW_STEPS).copy()}
         late = any(series[-1, STEP] >= pending.step + NEW_STEPS for series in metrics.values())
         pending.complete = late or min(map(len, new.values()), default=0) == WINDOWS[-1]
 
@@ -71,19 +71,19 @@ class ResumeCheck:
             if jumps or pending.complete or generation < newest:
                 del self.pending[generation]
 
-    def _jumps(self, generation: int, pending: _Pending) -> list[Jump]:
+    def _jumps(self, generation: int, pending: _PendingResume) -> list[LossJump]:
         spec = pending.spec
-        history = History(spec.storage_url, before=(spec.attempt, generation))
+        history = SegmentStore(spec.storage_url, before=(spec.attempt, generation))
         starts = history.starts()
         if not starts:  # a retry has a history of its own, and may train with other settings
             return []
         if names := pending.new.keys() - pending.old.keys():
-            pending.old |= read_around(history, names, min(starts.values()), pending.step)
+            pending.old |= read_around_resume(history, names, min(starts.values()), pending.step)
         earlier = [first - 1 for first in starts.values() if first > min(starts.values())]
-        return find_jumps(pending.old, pending.new, Resume(pending.step, earlier))
+        return find_jumps(pending.old, pending.new, ResumePoint(pending.step, earlier))
 
 
-def read_around(history: History, names: set[str], first: int, resumed: int) -> dict[str, Series]:
+def read_around_resume(history: SegmentStore, names: set[str], first: int, resumed: int) -> dict[str, SeriesArray]:
     """Return the values of the job's first steps, and those around the resume."""
     border = max(first, resumed - PAST_STEPS)
     ranges = ((first, min(first + START_STEPS, border) - 1), (border, resumed + NEW_STEPS))
@@ -91,7 +91,7 @@ def read_around(history: History, names: set[str], first: int, resumed: int) -> 
     return {name: np.concatenate([EMPTY, *(part.get(name, EMPTY) for part in parts)]) for name in names}
 
 
-def _warning(jumps: list[Jump], step: int) -> str:
+def _warning(jumps: list[LossJump], step: int) -> str:
     changes = "; ".join(f"`{jump.metric}` went from {jump.old:.4g} to {jump.new:.4g}" for jump in jumps[:MAX_NAMED])
     return (
         f"The curve jumped back to its start when training resumed after step {step}: {changes}. The restart may have lost the weights. "

@@ -16,7 +16,7 @@ import numpy as np
 
 from keepstep.protocol.status_page import MAX_STEP
 from keepstep.rank.reporting.metric_buffer import MAX_NAME_BYTES, MAX_NAMES
-from workers.metrics.series import COUNT, EMPTY, MEAN, STEP, TIME, Series, coarsen, from_values, level_for
+from workers.metrics.series import COUNT, EMPTY, MEAN, STEP, TIME, SeriesArray, build_series, choose_level, coarsen_series
 
 MAX_POINTS = 1 << 16  # of all metrics together
 SUMMARY_POINTS = 1024
@@ -26,33 +26,33 @@ _MAX_BLOCK = 2 * MAX_POINTS * _BUCKET_BYTES
 _MAX_INDEX = MAX_NAMES * (6 * MAX_NAME_BYTES + 32)  # JSON needs up to 6 characters per byte; parsing it blocks all other threads
 
 
-class Damaged(Exception):
+class DamagedSegmentError(Exception):
     """The file is not a segment."""
 
 
 @dataclass(frozen=True)
-class Contents:
+class SegmentContents:
     """``levels``: how far each series was coarsened. ``last_step``: 0 if there are no points."""
 
-    series: dict[str, Series]
+    series: dict[str, SeriesArray]
     levels: dict[str, int]
     last_step: int
 
 
-def summarize(metrics: Mapping[str, Series]) -> Contents:
-    levels = {name: level_for(series, SUMMARY_POINTS // len(metrics)) for name, series in metrics.items()}
-    summary = {name: coarsen(series, levels[name]).copy() for name, series in metrics.items()}
-    return Contents(summary, levels, max((int(series[-1, STEP]) for series in summary.values()), default=0))
+def summarize_metrics(metrics: Mapping[str, SeriesArray]) -> SegmentContents:
+    levels = {name: choose_level(series, SUMMARY_POINTS // len(metrics)) for name, series in metrics.items()}
+    summary = {name: coarsen_series(series, levels[name]).copy() for name, series in metrics.items()}
+    return SegmentContents(summary, levels, max((int(series[-1, STEP]) for series in summary.values()), default=0))
 
 
-def encode(metrics: Mapping[str, Series]) -> bytes:
-    summary = summarize(metrics)
+def encode_segment(metrics: Mapping[str, SeriesArray]) -> bytes:
+    summary = summarize_metrics(metrics)
     index = [[name, summary.levels[name], len(summary.series[name]), len(series)] for name, series in metrics.items()]
     blocks = [zlib.compress(data, 1) for data in (json.dumps(index).encode(), _pack(summary.series.values()), _pack(metrics.values()))]
     return b"".join(len(block).to_bytes(4) + block for block in blocks)
 
 
-def decode(read: Callable[[int], bytes], *, summary: bool) -> Contents:
+def decode_segment(read: Callable[[int], bytes], *, summary: bool) -> SegmentContents:
     """Return the summary or all points. ``read`` returns the next bytes of the file. Raises Damaged."""
     try:
         index, data = json.loads(_block(read, _MAX_INDEX)), _block(read)
@@ -61,9 +61,11 @@ def decode(read: Callable[[int], bytes], *, summary: bool) -> Contents:
         _require(all(len(name.encode()) <= MAX_NAME_BYTES and count > 0 for name, count in counts.items()))
         points = _unpack(data if summary else _block(read), sum(counts.values()))
         series = {name: points[end - counts[name] : end] for name, end in zip(counts, accumulate(counts.values()), strict=True)}
-        return Contents(series, {name: int(level) if summary else 0 for name, level, _, _ in index}, int(points[:, STEP].max(initial=0)))
+        return SegmentContents(
+            series, {name: int(level) if summary else 0 for name, level, _, _ in index}, int(points[:, STEP].max(initial=0))
+        )
     except (ValueError, TypeError, AttributeError, OverflowError, RecursionError, zlib.error) as error:
-        raise Damaged(type(error).__name__) from error
+        raise DamagedSegmentError(type(error).__name__) from error
 
 
 def _block(read: Callable[[int], bytes], limit: int = _MAX_BLOCK) -> bytes:
@@ -73,7 +75,7 @@ def _block(read: Callable[[int], bytes], limit: int = _MAX_BLOCK) -> bytes:
     return data
 
 
-def _pack(series: Iterable[Series]) -> bytes:
+def _pack(series: Iterable[SeriesArray]) -> bytes:
     """Store steps and milliseconds as differences, and bytes of the same significance together. Both help compression."""
     points = np.concatenate([EMPTY, *series])
     differences = np.diff(np.rint(points[:, :MEAN] * (1, 1000)).astype("<i8"), axis=0, prepend=0)
@@ -81,14 +83,14 @@ def _pack(series: Iterable[Series]) -> bytes:
     return b"".join(np.ascontiguousarray(part).view(np.uint8).T.tobytes() for part in (differences, values))
 
 
-def _unpack(data: bytes, count: int) -> Series:
+def _unpack(data: bytes, count: int) -> SeriesArray:
     _require(len(data) in (count * _VALUE_BYTES, count * _BUCKET_BYTES))
     if not count:
         return EMPTY
     rows = np.frombuffer(data, np.uint8).reshape(-1, count).T.copy()
     points = np.hstack([rows[:, :16].view("<i8").cumsum(axis=0) / (1, 1000), rows[:, 16:].view("<f4")])
     if len(data) == count * _VALUE_BYTES:
-        points = from_values(*points.T)
+        points = build_series(*points.T)
     _require(points[:, STEP].min() > 0 and points[:, STEP].max() <= MAX_STEP)
     _require(points[:, TIME].min() >= 0 and points[:, TIME].max() <= LATEST)
     return points
@@ -96,4 +98,4 @@ def _unpack(data: bytes, count: int) -> Series:
 
 def _require(condition: object) -> None:
     if not condition:
-        raise Damaged("a size or number is out of range")
+        raise DamagedSegmentError("a size or number is out of range")

@@ -12,24 +12,24 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-Series = NDArray[np.float64]
+SeriesArray = NDArray[np.float64]
 STEP, TIME, MEAN, MIN, MAX, COUNT = range(6)
-EMPTY: Series = np.empty((0, 6))
+EMPTY: SeriesArray = np.empty((0, 6))
 
 
-def from_values(steps: NDArray[np.float64], times: NDArray[np.float64], values: NDArray[np.float64]) -> Series:
+def build_series(steps: NDArray[np.float64], times: NDArray[np.float64], values: NDArray[np.float64]) -> SeriesArray:
     """Return a series with one point per value. Values beyond the range of 32-bit floats count as infinite."""
     finite = np.where(np.abs(values) <= np.finfo(np.float32).max, values, np.nan)
     return np.column_stack([steps, times, finite, finite, finite, np.ones(len(steps))])
 
 
-def between(series: Series, first: int, last: int) -> Series:
+def slice_series(series: SeriesArray, first: int, last: int) -> SeriesArray:
     """Return the points from step ``first`` to step ``last``, both included."""
     start, end = series[:, STEP].searchsorted([first, last + 1])
     return series[start:end]
 
 
-def level_for(series: Series, points: int) -> int:
+def choose_level(series: SeriesArray, points: int) -> int:
     """Return the lowest level at which the series has at most ``points`` buckets."""
     if len(series) <= points:
         return 0
@@ -37,12 +37,12 @@ def level_for(series: Series, points: int) -> int:
     return max(1, level)  # level 0 merges nothing, and a forged series can repeat a step
 
 
-def coarsen(series: Series, level: int) -> Series:
+def coarsen_series(series: SeriesArray, level: int) -> SeriesArray:
     """Merge the points that share a bucket of ``level``."""
     if not level or not len(series):
         return series
     starts = np.append(0, np.flatnonzero(_borders(series) >> level) + 1)
-    merged: Series = series[np.append(starts[1:], len(series)) - 1]
+    merged: SeriesArray = series[np.append(starts[1:], len(series)) - 1]
     merged[:, COUNT] = np.add.reduceat(series[:, COUNT], starts)
     merged[:, MEAN] = np.add.reduceat(series[:, MEAN] * series[:, COUNT], starts) / merged[:, COUNT]
     merged[:, MIN] = np.fmin.reduceat(series[:, MIN], starts)
@@ -50,26 +50,26 @@ def coarsen(series: Series, level: int) -> Series:
     return merged
 
 
-def _borders(series: Series) -> NDArray[np.int64]:
+def _borders(series: SeriesArray) -> NDArray[np.int64]:
     """Return a number for each pair of neighbors. Its bit length is the lowest level at which they share a bucket."""
     offsets = series[:, STEP].astype(np.int64) - 1
     return offsets[1:] ^ offsets[:-1]
 
 
-class Downsampler:
+class SeriesDownsampler:
     """Joins consecutive pieces into a series of at most ``points``, in bounded memory. ``level`` only rises."""
 
     def __init__(self, points: int, level: int = 0) -> None:
         self.level, self._points = level, points
         self._pieces, self._length = [EMPTY], 0
 
-    def add(self, piece: Series) -> None:
+    def add(self, piece: SeriesArray) -> None:
         self._pieces.append(piece.copy())  # a view would keep all other metrics of its segment in memory
         self._length += len(piece)
         if self._length > 4 * self._points:
             self._pieces, self._length = [self.result()], 0
 
-    def result(self) -> Series:
+    def result(self) -> SeriesArray:
         joined = np.concatenate(self._pieces)
-        self.level = max(self.level, level_for(joined, self._points))
-        return coarsen(joined, self.level)
+        self.level = max(self.level, choose_level(joined, self._points))
+        return coarsen_series(joined, self.level)

@@ -10,7 +10,7 @@ import psutil
 LOOPBACK = "lo"
 
 
-def interface_of(address: str) -> str | None:
+def find_interface(address: str) -> str | None:
     """Return the interface with the node's address in Ray; None if there is none, so that libraries choose by host name."""
     if address.startswith("127."):
         return LOOPBACK
@@ -18,7 +18,7 @@ def interface_of(address: str) -> str | None:
     return next((name for name, addresses in interfaces.items() if any(a.address.split("%")[0] == address for a in addresses)), None)
 
 
-def addresses_of(address: str) -> tuple[str, ...]:
+def list_source_addresses(address: str) -> tuple[str, ...]:
     """Return all addresses from which this machine may connect to others, including ``address``, the one that Ray knows."""
     up = {name for name, stats in psutil.net_if_stats().items() if "up" in stats.flags.split(",")}
     listed = (one for name, addresses in psutil.net_if_addrs().items() if name.partition(":")[0] in up for one in addresses)

@@ -13,8 +13,8 @@ import struct
 from collections.abc import Collection
 from typing import Literal
 
-from keepstep.protocol.peer_address import InboxAddress
-from workers.contract.agent_messages import Link
+from keepstep.protocol.peer_address import PeerAddress
+from workers.contract.agent_messages import BrokenLink
 from workers.system.clock import seconds_since_boot
 from workers.system.processes import is_only_machine
 
@@ -33,8 +33,8 @@ def silence_limit(seconds: float) -> float:
     return math.inf if is_only_machine() else seconds
 
 
-class _Probe:
-    def __init__(self, address: InboxAddress) -> None:
+class _LinkProbe:
+    def __init__(self, address: PeerAddress) -> None:
         self.address = address
         self.worked = False
         self.silent_s = 0.0
@@ -69,19 +69,19 @@ def _is_connected(connection: socket.socket) -> bool:
     return True
 
 
-class Links:
+class LinkMonitor:
     """The links of one node. Call ``probe`` every PROBE_S seconds. ``limit_s`` never grows, because the coordinator relies on it."""
 
     def __init__(self, network_s: float | Literal["auto"]) -> None:
         self._auto = network_s == "auto"
         self.limit_s = silence_limit(WITHOUT_SNAPSHOTS_S if network_s == "auto" else network_s)
-        self._probes: dict[InboxAddress, _Probe] = {}
+        self._probes: dict[PeerAddress, _LinkProbe] = {}
 
-    def connect(self, neighbors: Collection[InboxAddress]) -> None:
+    def connect(self, neighbors: Collection[PeerAddress]) -> None:
         """Probe these neighbors from now on."""
         for address in self._probes.keys() - set(neighbors):
             self._probes[address].close()
-        self._probes = {address: self._probes.get(address) or _Probe(address) for address in neighbors}
+        self._probes = {address: self._probes.get(address) or _LinkProbe(address) for address in neighbors}
 
     def probe(self, restart_is_cheap: bool) -> None:
         if self._auto and restart_is_cheap:
@@ -89,7 +89,9 @@ class Links:
         for probe in self._probes.values():
             probe.repeat()
 
-    def broken(self) -> tuple[Link, ...]:
+    def broken(self) -> tuple[BrokenLink, ...]:
         """Return the links that have been silent for ``limit_s`` seconds."""
         first_s = min(self.limit_s, silence_limit(FIRST_CONTACT_S)) if self._auto else self.limit_s
-        return tuple(Link(p.address, p.silent_s) for p in self._probes.values() if p.silent_s >= (self.limit_s if p.worked else first_s))
+        return tuple(
+            BrokenLink(p.address, p.silent_s) for p in self._probes.values() if p.silent_s >= (self.limit_s if p.worked else first_s)
+        )

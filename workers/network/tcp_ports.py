@@ -12,14 +12,14 @@ import random
 import socket
 from pathlib import Path
 
-from keepstep.protocol.peer_address import family_of
+from keepstep.protocol.peer_address import address_family
 
 BLOCK = 16
 FIRST, LAST = 20_000, 65_535  # Ray's workers and most servers use lower ports
 OUTGOING = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
-def blocks(low: int, high: int) -> list[int]:
+def list_port_blocks(low: int, high: int) -> list[int]:
     """Return the first port of each block outside ``low`` to ``high``."""
     return [port for port in range(FIRST, LAST - BLOCK + 2, BLOCK) if port + BLOCK <= low or port > high]
 
@@ -31,7 +31,7 @@ class PortBlock:
         """Reserve a random free block. If there is none, let the kernel choose a single port."""
         self._sockets: list[socket.socket] = []
         low, high = map(int, OUTGOING.read_text().split())
-        free = blocks(low, high)
+        free = list_port_blocks(low, high)
         random.shuffle(free)
         self.port = next((port for port in free if self._take(host, port)), 0) or self._bind(host, 0)
 
@@ -50,7 +50,7 @@ class PortBlock:
         return True
 
     def _bind(self, host: str, port: int) -> int:
-        self._sockets.append(socket.socket(family_of(host), socket.SOCK_STREAM))
+        self._sockets.append(socket.socket(address_family(host), socket.SOCK_STREAM))
         self._sockets[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._sockets[-1].bind((host, port))
         bound: int = self._sockets[-1].getsockname()[1]

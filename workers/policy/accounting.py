@@ -15,12 +15,14 @@ from workers.contract.messages import Incident, Outcome, RankReport
 from workers.contract.protection import LaterStage
 from workers.contract.timesheet import Bucket, Timesheet
 from workers.policy.diagnosis.counted_steps import resumed_step
-from workers.policy.model.causes import Cause
-from workers.policy.model.group import Group, Stage
-from workers.policy.model.group_state import Books
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group_state import TimeAccount
 
-RANKS_RUN = frozenset({Stage.LAUNCHING, Stage.TRAINING, Stage.ENDING})
-LAST_STAGES = frozenset({Stage.FINISHING, Stage.ENDING, Stage.SAVING, Stage.CLOSING, Stage.ENDED})
+RANKS_RUN = frozenset({CoordinatorState.LAUNCHING, CoordinatorState.TRAINING, CoordinatorState.ENDING})
+LAST_STAGES = frozenset(
+    {CoordinatorState.FINISHING, CoordinatorState.ENDING, CoordinatorState.SAVING, CoordinatorState.CLOSING, CoordinatorState.ENDED}
+)
 PHASES = {
     RankPhase.COMPILE: Bucket.FIRST_STEP,
     RankPhase.EVAL: Bucket.BETWEEN_STEPS,
@@ -32,7 +34,7 @@ PHASES = {
 STALLS = {"compile": Bucket.FIRST_STEP, "between_steps": Bucket.BETWEEN_STEPS, "checkpoint": Bucket.CHECKPOINT}
 
 
-def keep_books(group: Group, now: float) -> Group:
+def update_time_account(group: Group, now: float) -> Group:
     """Settle the time that the newest rank reports explain, and all the rest once the group has ended."""
     books = group.books
     if books.closed:
@@ -42,18 +44,20 @@ def keep_books(group: Group, now: float) -> Group:
     if group.ranks and group.ranks[0].generation == books.generation:
         books = _book_steps(group, books, now)
         for restart in group.generation.rank_restarts:
-            if restart.incident.cause == Cause.HANG:  # unlike a dead serving rank, a frozen one holds up the others
+            if restart.incident.cause == FailureCause.HANG:  # unlike a dead serving rank, a frozen one holds up the others
                 books = _settle(books, restart.decided_at, now, {Bucket.RECOVERY: 1.0})
-        if group.stage is Stage.ENDING and any(r.phase is RankPhase.EVAL for r in group.ranks):  # no step may follow to report it
+        if group.stage is CoordinatorState.ENDING and any(
+            r.phase is RankPhase.EVAL for r in group.ranks
+        ):  # no step may follow to report it
             books = _settle(books, group.since, now, {Bucket.BETWEEN_STEPS: 1.0})
     if group.ranks and group.ranks[0].rank == 0 and group.later_stage:
         books = _book_later_stage(group, books, group.later_stage, now)
-    if group.stage is Stage.ENDED:
-        books = replace(_settle(books, now, now, {_pending(group, books): 1.0}), closed=True)
+    if group.stage is CoordinatorState.ENDED:
+        books = replace(_settle(books, now, now, {_guess_pending_bucket(group, books): 1.0}), closed=True)
     return group if books is group.books else replace(group, books=_count_drill(group, books))
 
 
-def _count_drill(group: Group, books: Books) -> Books:
+def _count_drill(group: Group, books: TimeAccount) -> TimeAccount:
     """Count the time that ``books`` has newly lost as that of a drill, if the last failure before its end was one."""
     lost = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
     lost_s = sum(books.seconds.get(bucket, 0.0) - group.books.seconds.get(bucket, 0.0) for bucket in lost)
@@ -67,19 +71,19 @@ def _count_drill(group: Group, books: Books) -> Books:
 def set_preparing(group: Group, preparing: str, now: float) -> Group:
     """Record what a node prepares. Before the first ranks, that has its own bucket; later it is part of a recovery or a move."""
     if bool(preparing) != bool(group.preparing) and group.generation.number < group.spec.first_generation and not group.books.closed:
-        group = replace(group, books=_settle(group.books, now, now, {_pending(group, group.books): 1.0}))
+        group = replace(group, books=_settle(group.books, now, now, {_guess_pending_bucket(group, group.books): 1.0}))
     return group if preparing == group.preparing else replace(group, preparing=preparing)
 
 
-def timesheet(group: Group, now: float) -> Timesheet:
+def build_timesheet(group: Group, now: float) -> Timesheet:
     """Return where the group's time went until ``now``."""
     books = group.books
     pending_s = 0.0 if books.closed else max(0.0, now - books.until)
     age_s = max(now, books.until) - books.opened_at
-    return Timesheet(books.seconds, _pending(group, books), pending_s, age_s, books.new_steps, books.opened_at, books.drill_s)
+    return Timesheet(books.seconds, _guess_pending_bucket(group, books), pending_s, age_s, books.new_steps, books.opened_at, books.drill_s)
 
 
-def _settle(books: Books, until: float, now: float, shares: dict[Bucket, float]) -> Books:
+def _settle(books: TimeAccount, until: float, now: float, shares: dict[Bucket, float]) -> TimeAccount:
     """Divide the time up to ``until`` by ``shares``, which add up to 1. ``until`` comes from a node's clock, which may be ahead."""
     length = min(until, now) - books.until
     if length <= 0:
@@ -93,7 +97,7 @@ def _interruptions(group: Group) -> list[Incident]:
     return [incident for incident in group.history.incidents if not incident.number]
 
 
-def _gap(group: Group, books: Books, generation: int) -> Bucket:
+def _gap(group: Group, books: TimeAccount, generation: int) -> Bucket:
     """Return why no work was done between the last generation that worked and ``generation``."""
     if any(books.generation <= incident.generation < generation for incident in _interruptions(group)):
         return Bucket.RECOVERY
@@ -102,7 +106,7 @@ def _gap(group: Group, books: Books, generation: int) -> Bucket:
     return Bucket.RECOVERY if group.spec.follows_failure else Bucket.STARTUP
 
 
-def _book_start(group: Group, books: Books, now: float) -> Books:
+def _book_start(group: Group, books: TimeAccount, now: float) -> TimeAccount:
     """Settle a generation's time up to its first step. A first step that a failure or a move made necessary counts toward that."""
     ranks, generation = group.ranks, group.ranks[0].generation
     gap = _gap(group, books, generation)
@@ -116,7 +120,7 @@ def _book_start(group: Group, books: Books, now: float) -> Books:
     return _reach(replace(books, generation=generation, best_step=max(books.best_step, restored), times={}), restored + 1)
 
 
-def _book_unmeasured(group: Group, books: Books, now: float) -> Books:
+def _book_unmeasured(group: Group, books: TimeAccount, now: float) -> TimeAccount:
     """Settle a generation that is over, if its script reports no steps."""
     ranks, generation = group.ranks, group.ranks[0].generation
     runs = generation == group.generation.number and group.stage in RANKS_RUN
@@ -129,10 +133,10 @@ def _book_unmeasured(group: Group, books: Books, now: float) -> Books:
     return replace(_settle(books, ended_at, now, {Bucket.UNMEASURED: 1.0}), generation=generation)
 
 
-def _book_steps(group: Group, books: Books, now: float) -> Books:
+def _book_steps(group: Group, books: TimeAccount, now: float) -> TimeAccount:
     """Settle the steps that all running ranks have reported. Once they stop, settle those that any rank has finished."""
     stepped = [(r.step, r.step_at, r.ended_at is None) for r in group.ranks if r.step and r.step_at]
-    running = [(step, at) for step, at, runs in stepped if runs and group.stage is Stage.TRAINING]
+    running = [(step, at) for step, at, runs in stepped if runs and group.stage is CoordinatorState.TRAINING]
     step, at = min(running) if running else max(((step, at) for step, at, _ in stepped), default=(0, now))
     if step <= books.step:
         return books
@@ -146,7 +150,7 @@ def _book_steps(group: Group, books: Books, now: float) -> Books:
     return _reach(replace(books, times=books.times | {r.rank: r.times for r in group.ranks if r.times}), step)
 
 
-def _last_verification_step(group: Group, books: Books) -> int:
+def _last_verification_step(group: Group, books: TimeAccount) -> int:
     """Return the last step to book as verification, or 0.
 
     Every start pays for a slow first step, so that stays in its bucket. The step after the repeated ones is booked in its place."""
@@ -154,10 +158,10 @@ def _last_verification_step(group: Group, books: Books) -> int:
     return 0 if newest is None else newest + 1
 
 
-def _book_later_stage(group: Group, books: Books, later: LaterStage, now: float) -> Books:
+def _book_later_stage(group: Group, books: TimeAccount, later: LaterStage, now: float) -> TimeAccount:
     """Settle a later stage. Its steps are not the job's, so all but the provably repeated ones are unmeasured."""
     rank, updates = group.ranks[0], group.ranks[0].updates
-    runs_unseen = later.step is None and rank.has_stepped_down and group.stage is Stage.TRAINING
+    runs_unseen = later.step is None and rank.has_stepped_down and group.stage is CoordinatorState.TRAINING
     if not (updates or runs_unseen):
         return books
     if books.generation < rank.generation:
@@ -174,13 +178,13 @@ def _book_later_stage(group: Group, books: Books, later: LaterStage, now: float)
     return replace(books, later_step=(rank.generation, updates.step))
 
 
-def _follows_count(group: Group, books: Books) -> bool:
+def _follows_count(group: Group, books: TimeAccount) -> bool:
     """Return whether counted steps continue the numbers of earlier generations."""
     highest = max(group.progress.counted_step or 0, group.protection.starts.highest_lost_step)
     return resumed_step(group, group.ranks) is not None and highest >= books.best_step
 
 
-def _reach(books: Books, step: int) -> Books:
+def _reach(books: TimeAccount, step: int) -> TimeAccount:
     best_step = max(books.best_step, step)
     return replace(books, step=step, best_step=best_step, new_steps=books.new_steps + best_step - books.best_step)
 
@@ -208,7 +212,7 @@ def _step_shares(ranks: tuple[RankReport, ...], settled: dict[int, StepTimes]) -
     return shares
 
 
-def _pending(group: Group, books: Books) -> Bucket:
+def _guess_pending_bucket(group: Group, books: TimeAccount) -> Bucket:
     """Return the most likely bucket of the time that is not settled yet."""
     if group.preparing and group.generation.number < group.spec.first_generation and not group.spec.follows_failure:
         return Bucket.PREPARING
@@ -220,7 +224,7 @@ def _pending(group: Group, books: Books) -> Bucket:
         if ranks and not group.progress.reports_steps and group.progress.counted_step is None:
             return Bucket.UNMEASURED
         return Bucket.FIRST_STEP if gap is Bucket.STARTUP and any(r.restored_at for r in ranks) else gap
-    if group.stage is not Stage.TRAINING:
+    if group.stage is not CoordinatorState.TRAINING:
         return Bucket.ENDING if group.stage in LAST_STAGES else Bucket.MOVING
     if group.later_stage:
         return Bucket.UNMEASURED

@@ -12,24 +12,24 @@ from dataclasses import replace
 
 from keepstep.reasons import COPIES_BLOCK, EventReason, Reason
 from workers.contract.messages import Outcome
-from workers.policy.checkpoints.final_checkpoint import save_last
-from workers.policy.model.group import REPEAT_S, Decision, Group, Stage, Turn
-from workers.policy.model.observation import Observation
+from workers.policy.checkpoints.final_checkpoint import save_final_checkpoint
+from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
+from workers.policy.model.observation import GroupObservation
 from workers.policy.shutdown import close_group
 
 
-def lacks_snapshot_memory(seen: Observation) -> bool:
+def lacks_snapshot_memory(seen: GroupObservation) -> bool:
     notes = (reason for a in seen.agents if a.status for _, reason, text in a.status.notes if COPIES_BLOCK not in text)
     return EventReason.SNAPSHOTS_DEGRADED in notes
 
 
-def at_rung(group: Group) -> bool:
+def is_at_rung(group: Group) -> bool:
     """Return whether the ranks have reached the step at which their sweep compares them."""
     stop_at = group.spec.stop_at
     return stop_at is not None and max((rank.step or 0 for rank in group.ranks), default=0) >= stop_at
 
 
-def refuse_early(group: Group, seen: Observation, now: float) -> Group:
+def refuse_early(group: Group, seen: GroupObservation, now: float) -> Group:
     """Refuse before the ranks are disturbed, if saving would probably fail."""
     if group.roster.vacate is not None and group.roster.vacate.urgent:
         return group
@@ -43,32 +43,32 @@ def refuse_early(group: Group, seen: Observation, now: float) -> Group:
 def _refuse(group: Group, now: float, why: str) -> Group:
     assert group.roster.vacate is not None
     text = f"{group.roster.vacate.why}, but the job cannot save its state, so it keeps running: {why}"
-    return group.with_roster(refusal=why).say(now, EventReason.NODES_CHANGING, text)
+    return group.with_membership(refusal=why).with_event(now, EventReason.NODES_CHANGING, text)
 
 
-def save_and_vacate(group: Group, seen: Observation, now: float) -> Turn:
+def save_and_vacate(group: Group, seen: GroupObservation, now: float) -> Transition:
     """End the group once its newest state is in storage. Otherwise, or if the request was withdrawn, train on."""
-    last = save_last(group, seen, now) if group.may_hold_state else None
+    last = save_final_checkpoint(group, seen, now) if group.may_hold_state else None
     if isinstance(last, tuple):
-        return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
+        return GroupDecision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
     if last is None and group.stored.checkpoints and group.stored.checkpoints[-1].url in group.stored.damaged:
         last = "its checkpoint was damaged when it was read back"
-    if at_rung(group):  # also without a checkpoint, because it would pause again after each step
+    if is_at_rung(group):  # also without a checkpoint, because it would pause again after each step
         unsaved = f"its newest state could not be saved: {last}" if last else ""
         return close_group(group, now, Outcome.STOPPED, Reason.AT_RUNG, unsaved)
-    if group.roster.vacate is not None and group.roster.vacates:
+    if group.roster.vacate is not None and group.roster.should_vacate:
         if last is None:
             return close_group(group, now, Outcome.STOPPED, Reason.PREEMPTED, group.roster.vacate.why)
         group = _refuse(group, now, last)
-    return replace(group.go(Stage.STOPPING, now), checkpointing=group.checkpointing.without_last_tries())
+    return replace(group.go(CoordinatorState.STOPPING, now), checkpointing=group.checkpointing.without_last_tries())
 
 
-def started_small(group: Group) -> bool:
+def has_started_small(group: Group) -> bool:
     """Return whether the attempt has fewer nodes than the job wants, and the script has not shown yet that it allows that."""
     return group.first and len(group.spec.nodes) < group.spec.resources.nodes
 
 
-def too_few_nodes(group: Group, now: float, why: str) -> Decision:
+def end_undersized_group(group: Group, now: float, why: str) -> GroupDecision:
     """End without saving, because the full job could not restore this state."""
     text = f"the job started on {len(group.spec.nodes)} of {group.spec.resources.nodes} nodes, but {why}"
     return close_group(group, now, Outcome.STOPPED, Reason.TOO_FEW_NODES, text)

@@ -12,14 +12,21 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.accounting import keep_books, set_preparing
-from workers.policy.checkpoints.checkpointing import take_results, tend
+from workers.policy.accounting import set_preparing, update_time_account
+from workers.policy.checkpoints.checkpointing import apply_task_results, decide_checkpointing
 from workers.policy.diagnosis.counted_steps import follow_reporting, remember_counted
-from workers.policy.diagnosis.incidents import now_training, remember_last_step, with_witnesses
+from workers.policy.diagnosis.incidents import mark_training, remember_last_step, with_witnesses
 from workers.policy.diagnosis.lost_progress import remember_later_stage, remember_start
 from workers.policy.diagnosis.protection import judge_protection, remember_protection
-from workers.policy.diagnosis.rank_progress import has_served, report_nonfinite, settled, training_since
-from workers.policy.diagnosis.verdict import failed, judge, judge_success, judge_unseen_files, only_secondary, secondary
+from workers.policy.diagnosis.rank_progress import can_unstage, mark_ended_if_raised, report_nonfinite, training_since
+from workers.policy.diagnosis.verdict import (
+    has_failed,
+    has_only_secondary_failures,
+    is_secondary_failure,
+    judge_failure,
+    judge_success,
+    judge_unseen_files,
+)
 from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.integrity.divergence import handle_divergence
 from workers.policy.integrity.replicas import compare_replicas, repair_replicas, separate_replicas
@@ -27,37 +34,46 @@ from workers.policy.integrity.rollback import finish_rollback
 from workers.policy.integrity.second_try import settle_errors
 from workers.policy.integrity.step_replay import find_wrong_ending, release_held, warn_if_interrupted
 from workers.policy.integrity.verification import complete_incidents, is_needless_jump, judge_resume
-from workers.policy.membership.active_nodes import best_lineup, keep_roster
-from workers.policy.membership.lost_nodes import breaks
-from workers.policy.model.actions import Action, Launch, Release, TerminateRanks, Unstage
-from workers.policy.model.group import ONE_CLEANING_S, REPEAT_S, Decision, Group, Stage, Turn
-from workers.policy.model.observation import AGENT_LOST_S, AGENT_RETURN_S, Note, Observation, all_stopped, copying, gone_agents, ranks_of
-from workers.policy.preemption import at_rung, save_and_vacate, started_small, too_few_nodes
+from workers.policy.membership.active_nodes import choose_active_nodes, update_membership
+from workers.policy.membership.lost_nodes import list_link_failures
+from workers.policy.model.actions import CoordinatorAction, LaunchGeneration, ReleaseNode, TerminateRanks, UnstageCheckpoints
+from workers.policy.model.group import ONE_CLEANING_S, REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
+from workers.policy.model.observation import (
+    AGENT_LOST_S,
+    AGENT_RETURN_S,
+    AgentEvent,
+    GroupObservation,
+    are_all_ranks_stopped,
+    is_copying_files,
+    list_lost_agents,
+    list_rank_reports,
+)
+from workers.policy.preemption import end_undersized_group, has_started_small, is_at_rung, save_and_vacate
 from workers.policy.recovery.hang_check import check_hang
 from workers.policy.recovery.last_copy import save_copy
-from workers.policy.recovery.node_replacement import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
+from workers.policy.recovery.node_replacement import begin_move, finish_move, handle_lost_nodes, needs_node_change, replace_nodes
 from workers.policy.recovery.node_shutdowns import follow_shutdowns, has_own_progress, must_save_now, would_strand_files
 from workers.policy.recovery.on_failure import (
     LAUNCH_S,
     abandon_repeat,
-    disturbance,
-    fail,
-    launch_timeout,
-    launcher_crash,
-    node_names,
-    not_ready,
-    start_problem,
-    start_timeout,
+    find_node_failure,
+    format_node_names,
+    handle_failure,
+    handle_unready_nodes,
+    judge_launcher_crash,
+    judge_start_problem,
+    launch_timeout_verdict,
+    start_timeout_verdict,
     stop_ranks,
 )
 from workers.policy.recovery.output_wait import await_outputs
-from workers.policy.recovery.restore_choice import locate, stage
+from workers.policy.recovery.restore_choice import decide_locating, decide_staging
 from workers.policy.recovery.script_checkpoints import blame_checkpoint
-from workers.policy.recovery.serving_ranks import needed, restart_after, tend_restarts
-from workers.policy.recovery.state_wait import await_state, ranks_wait
+from workers.policy.recovery.serving_ranks import advance_rank_restarts, list_needed_serving_ranks, restart_after_failure
+from workers.policy.recovery.state_wait import await_state, is_awaiting_state
 from workers.policy.recovery.storage_wait import await_storage, blame_storage
-from workers.policy.shutdown import closing, end, end_idle, ended, finish, lose_group, saving
-from workers.policy.snapshots.copy_holders import direct_copies, keep_copy
+from workers.policy.shutdown import decide_closing, decide_ended, decide_ending, decide_saving, end_idle_group, finish_group, lose_group
+from workers.policy.snapshots.copy_holders import direct_copies, update_copy_holder
 
 REAL_CAUSE_S = 0.3  # wait this long for the real cause while all failures are secondary
 PLACING_S = 600.0  # for agents to start; generous, because Ray reports dead ones at once
@@ -67,91 +83,97 @@ SETTLE_S = 300.0  # a request to save and end waits this long for the first snap
 SHORT_OUTAGE_S = 60.0  # a cancel stops waiting for them once the storage has been away for longer
 
 
-def decide_group(group: Group, seen: Observation, now: float) -> Decision:
+def decide_group(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
     """Return what to do now. ``now`` is Unix time in seconds."""
-    turn: Turn
+    turn: Transition
     group, seen = follow_shutdowns(group, seen, now)
-    turn = keep_roster(_remember(group, seen, now), seen, now)
-    turn, tasks = take_results(keep_copy(turn, seen, now), seen, now)
+    turn = update_membership(_record_observation(group, seen, now), seen, now)
+    turn, tasks = apply_task_results(update_copy_holder(turn, seen, now), seen, now)
     turn, naming = compare_replicas(turn, seen, now)
     tasks += naming
     seen = replace(seen, tasks=seen.tasks.union(tasks))
     turn = judge_resume(turn, seen, now)
     while isinstance(turn, Group):
-        turn = _take_turn(turn, seen, now)
-    group, restarts = tend_restarts(warn_if_interrupted(group, turn.group, now), now)
-    group = complete_incidents(judge_resume(group, seen, now, is_over=group.stage is Stage.ENDED))
-    group, actions = tend(group, seen, now)
+        turn = _decide_transition(turn, seen, now)
+    group, restarts = advance_rank_restarts(warn_if_interrupted(group, turn.group, now), now)
+    group = complete_incidents(judge_resume(group, seen, now, is_over=group.stage is CoordinatorState.ENDED))
+    group, actions = decide_checkpointing(group, seen, now)
     group, sending = direct_copies(group, seen, now)
     actions += (*separate_replicas(group, seen), *sending)
-    actions = (*turn.actions, *restarts, *tasks, *actions, *release_held(group, seen), *map(Release, group.roster.retired))
-    return replace(turn, group=keep_books(group, now), actions=actions)
+    actions = (*turn.actions, *restarts, *tasks, *actions, *release_held(group, seen), *map(ReleaseNode, group.roster.retired))
+    return replace(turn, group=update_time_account(group, now), actions=actions)
 
 
-def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
+def _decide_transition(group: Group, seen: GroupObservation, now: float) -> Transition:
     if (
         seen.end is not None
         and group.end != seen.end
-        and group.stage not in (Stage.CLOSING, Stage.ENDED)
+        and group.stage not in (CoordinatorState.CLOSING, CoordinatorState.ENDED)
         and not _end_must_wait(group, seen, now)
     ):
         group = replace(group, end=seen.end)
     if (diverged := handle_divergence(group, seen, now)) is not None:
         return diverged
-    if group.stage is Stage.FINISHING and (repair := repair_replicas(group, now)) is not None:
+    if group.stage is CoordinatorState.FINISHING and (repair := repair_replicas(group, now)) is not None:
         return repair
-    if group.end is not None and (group.stage in _ENDS_AT_ONCE or ranks_wait(group, seen)):
-        group = end_idle(group, now)
-    if group.roster.vacates and group.stage in _BETWEEN_GENERATIONS and not _is_state_on_its_way(group):
-        group = group.go(Stage.SAVING, now)
+    if group.end is not None and (group.stage in _ENDS_AT_ONCE or is_awaiting_state(group, seen)):
+        group = end_idle_group(group, now)
+    if group.roster.should_vacate and group.stage in _BETWEEN_GENERATIONS and not _is_state_on_its_way(group):
+        group = group.go(CoordinatorState.SAVING, now)
     if must_save_now(group, seen, now):
-        group = group.stop_training(Stage.SAVING, now)
+        group = group.stop_training(CoordinatorState.SAVING, now)
     if group.roster.lost and group.stage in _BETWEEN_GENERATIONS:
-        return after_loss(group, seen, now)
-    if group.stage in (Stage.WARMING, Stage.LAUNCHING, Stage.TRAINING) and (crash := launcher_crash(group, seen, now)):
-        return not_ready(group, seen, now, crash) if group.stage is Stage.WARMING else fail(group, now, crash)
+        return handle_lost_nodes(group, seen, now)
+    if group.stage in (CoordinatorState.WARMING, CoordinatorState.LAUNCHING, CoordinatorState.TRAINING) and (
+        crash := judge_launcher_crash(group, seen, now)
+    ):
+        return (
+            handle_unready_nodes(group, seen, now, crash) if group.stage is CoordinatorState.WARMING else handle_failure(group, now, crash)
+        )
     return await_storage(group, seen, now) or _HANDLERS[group.stage](group, seen, now)
 
 
 def _is_state_on_its_way(group: Group) -> bool:
     """Return whether a new lineup must get the state before that can be saved."""
-    return group.roster.untried and not (group.depends_on_holder and group.roster.lost)
+    return group.roster.is_untried and not (group.depends_on_holder and group.roster.lost)
 
 
-def _end_must_wait(group: Group, seen: Observation, now: float) -> bool:
+def _end_must_wait(group: Group, seen: GroupObservation, now: float) -> bool:
     """Return whether a request to save and end must wait, because the state is still on its way to the nodes that train."""
     is_cancel = seen.end is not None and not seen.end.will_resume
     if is_cancel and group.storage_wait is not None and now - group.storage_wait.since > SHORT_OUTAGE_S:
         return False
-    if is_cancel and group.roster.lost and not group.roster.spares and best_lineup(group, now) is None:
+    if is_cancel and group.roster.lost and not group.roster.spares and choose_active_nodes(group, now) is None:
         return False  # a cancelled job gets no more nodes
-    changing = group.fetching or group.roster.untried or bool(group.roster.lost and group.roster.spares)
+    changing = group.fetching or group.roster.is_untried or bool(group.roster.lost and group.roster.spares)
     return seen.end is not None and seen.end.save and changing and now - seen.end.at < SETTLE_S
 
 
-def is_known_cleaning(group: Group, note: Note, now: float) -> bool:
+def is_known_cleaning(group: Group, note: AgentEvent, now: float) -> bool:
     """Return whether another node has just reported that its folders were cleaned."""
     recent = (event.reason for event in group.log.events if now - event.at < ONE_CLEANING_S)
     return note.reason == EventReason.FOLDERS_CLEANED and note.reason in recent
 
 
-def _remember(group: Group, seen: Observation, now: float) -> Group:
+def _record_observation(group: Group, seen: GroupObservation, now: float) -> Group:
     """Record notes as events, and keep the newest rank reports and the best step."""
     group = replace(group, since=group.since + seen.lapse_s, fence=max(group.fence, seen.fence))
     for note in seen.notes:
         if is_needless_jump(group, note) or is_known_cleaning(group, note, now):
             continue
         if not (note.again and any((e.reason, e.message, e.rank) == (note.reason, note.text, note.rank) for e in group.log.events)):
-            group = group.say(now, note.reason, note.text, note.rank, note.generation)
+            group = group.with_event(now, note.reason, note.text, note.rank, note.generation)
     group = remember_last_step(group, seen.last_step)
-    group = set_preparing(group, _preparing(group, seen), now)
+    group = set_preparing(group, _describe_preparation(group, seen), now)
     if group.spec.roles:
-        group = replace(group, serving=tuple(settled(r, now) for r in ranks_of(group, seen, serving=True)) or group.serving)
-    ranks = ranks_of(group, seen)
+        group = replace(
+            group, serving=tuple(mark_ended_if_raised(r, now) for r in list_rank_reports(group, seen, serving=True)) or group.serving
+        )
+    ranks = list_rank_reports(group, seen)
     if not ranks:
         return group
     if (switched := follow_reporting(group, ranks)) is not group:
-        group, ranks = switched, ranks_of(switched, seen)
+        group, ranks = switched, list_rank_reports(switched, seen)
     group = remember_start(finish_rollback(replace(group, ranks=ranks)), now)
     group = settle_errors(report_nonfinite(group, ranks, now), now)
     steps = [r.step for r in ranks if r.step and not r.counted]
@@ -161,7 +183,7 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
     return remember_protection(remember_later_stage(group, now), now)
 
 
-def _preparing(group: Group, seen: Observation) -> str:
+def _describe_preparation(group: Group, seen: GroupObservation) -> str:
     busy = [(a.index, a.status.preparing) for a in seen.agents if a.status and a.status.preparing]
     if not busy:
         return ""
@@ -169,116 +191,120 @@ def _preparing(group: Group, seen: Observation) -> str:
     return f"node {group.place(busy[0][0]).label} is {busy[0][1]}{others}"
 
 
-def _place(group: Group, seen: Observation, now: float) -> Turn:
+def _decide_placing(group: Group, seen: GroupObservation, now: float) -> Transition:
     if all(a.status is not None and a.missing_since is None for a in seen.agents):
-        return group.go(Stage.WARMING, now)
+        return group.go(CoordinatorState.WARMING, now)
     if now - group.since > PLACING_S:
-        silent = node_names(group, [a for a in seen.agents if a.status is None or a.missing_since is not None])
+        silent = format_node_names(group, [a for a in seen.agents if a.status is None or a.missing_since is not None])
         text = f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: {silent}"
         return lose_group(group, now, Reason.START_TIMEOUT, text)
-    return Decision(group, (), "WaitingForAgents", group.since + PLACING_S)
+    return GroupDecision(group, (), "WaitingForAgents", group.since + PLACING_S)
 
 
-def _warm(group: Group, seen: Observation, now: float) -> Turn:
-    gone = gone_agents(seen, now)
+def _decide_warming(group: Group, seen: GroupObservation, now: float) -> Transition:
+    gone = list_lost_agents(seen, now)
     if gone and now - group.since > AGENT_RETURN_S:
         return lose_group(group, now, Reason.NODE_LOST, f"the agent on node {group.place(gone[0].index).label} was lost")
-    problem = start_problem(group, seen, now)
+    problem = judge_start_problem(group, seen, now)
     all_reported = all(a.status is not None and (a.status.ready or a.status.problem) for a in seen.agents)
     if problem is not None and (all_reported or problem.kind == FailureClass.USER or now - group.since > PROBLEM_REPORTS_S):
-        return not_ready(group, seen, now, problem)
+        return handle_unready_nodes(group, seen, now, problem)
     if not gone and all(a.status is not None and a.status.ready for a in seen.agents):
-        return _start(group, seen, now)
+        return _start_generation(group, seen, now)
     if not gone and now - group.since > group.spec.ready_s:
-        return not_ready(group, seen, now, start_timeout(group, now))
-    return Decision(group, (), "Warming", now + REPEAT_S)
+        return handle_unready_nodes(group, seen, now, start_timeout_verdict(group, now))
+    return GroupDecision(group, (), "Warming", now + REPEAT_S)
 
 
-def _start(group: Group, seen: Observation, now: float) -> Group:
+def _start_generation(group: Group, seen: GroupObservation, now: float) -> Group:
     """Start the next generation with the current agents. It begins by locating the state to restore."""
     incarnations = {a.index: a.status.incarnation for a in seen.agents if a.status}
-    return replace(group.go(Stage.LOCATING, now), incarnations=incarnations)
+    return replace(group.go(CoordinatorState.LOCATING, now), incarnations=incarnations)
 
 
-def _launch(group: Group, seen: Observation, now: float) -> Turn:
+def _decide_launching(group: Group, seen: GroupObservation, now: float) -> Transition:
     assert group.restore is not None
-    if (disturbed := disturbance(group, seen, now)) is not None:
-        return fail(group, now, disturbed)
+    if (disturbed := find_node_failure(group, seen, now)) is not None:
+        return handle_failure(group, now, disturbed)
     if all(a.status and a.status.generation == group.generation.number for a in seen.agents):
-        return group.go(Stage.TRAINING, now)
-    problem = start_problem(group, seen, now)
+        return group.go(CoordinatorState.TRAINING, now)
+    problem = judge_start_problem(group, seen, now)
     if problem is not None:
-        return fail(group, now, problem)
-    if now - group.since > LAUNCH_S + group.spec.timeouts.prepare_s * copying(seen):
-        return fail(group, now, launch_timeout(now))
+        return handle_failure(group, now, problem)
+    if now - group.since > LAUNCH_S + group.spec.timeouts.prepare_s * is_copying_files(seen):
+        return handle_failure(group, now, launch_timeout_verdict(now))
     await_step = max(group.progress.best_step or group.progress.counted_step or 0, group.restore.reached_step) + 1
-    return Decision(group, (Launch(group.generation.number, group.restore, await_step),), "Launching", now + REPEAT_S)
+    return GroupDecision(group, (LaunchGeneration(group.generation.number, group.restore, await_step),), "Launching", now + REPEAT_S)
 
 
-def _train(group: Group, seen: Observation, now: float) -> Turn:
-    ranks = tuple(settled(r, now) for r in ranks_of(group, seen))
+def _decide_training(group: Group, seen: GroupObservation, now: float) -> Transition:
+    ranks = tuple(mark_ended_if_raised(r, now) for r in list_rank_reports(group, seen))
     end = group.end
     if end is not None and any(r.ended_at is None for r in ranks):
-        group = group.say(now, EventReason.ENDING, f"sent SIGTERM to all ranks; SIGKILL follows after {end.grace_s:.0f} s").go(
-            Stage.ENDING, now
+        group = group.with_event(now, EventReason.ENDING, f"sent SIGTERM to all ranks; SIGKILL follows after {end.grace_s:.0f} s").go(
+            CoordinatorState.ENDING, now
         )
-        return Decision(group, (TerminateRanks(group.generation.number),), "EndRequested", now + end.grace_s)
+        return GroupDecision(group, (TerminateRanks(group.generation.number),), "EndRequested", now + end.grace_s)
     if (refusal := judge_protection(group, ranks, now)) is not None:
-        return fail(group, now, refusal)
+        return handle_failure(group, now, refusal)
     if (repair := repair_replicas(group, now)) is not None:
         return repair
-    judged = (*ranks, *needed(group, ranks))
-    disturbed, verdict = disturbance(group, seen, now), judge(judged)
-    if disturbed is not None and (verdict is None or all(secondary(r) for r in judged if failed(r))):
-        return fail(group, now, with_witnesses(disturbed, group, seen))
+    judged = (*ranks, *list_needed_serving_ranks(group, ranks))
+    disturbed, verdict = find_node_failure(group, seen, now), judge_failure(judged)
+    if disturbed is not None and (verdict is None or all(is_secondary_failure(r) for r in judged if has_failed(r))):
+        return handle_failure(group, now, with_witnesses(disturbed, group, seen))
     if (moving := finish_move(group, seen, ranks, now)) is not None:
         return moving
     if verdict is not None:
-        if only_secondary(judged) and now < (until := _cause_known_at(seen, verdict.at)):
-            return Decision(group, (), "WaitingForCulprit", until)
+        if has_only_secondary_failures(judged) and now < (until := _cause_known_at(seen, verdict.at)):
+            return GroupDecision(group, (), "WaitingForCulprit", until)
         excused = blame_storage(group, seen, now, verdict)
-        return excused or restart_after(group, ranks, now, blame_checkpoint(verdict, seen, ranks, group.history.failures))
+        return excused or restart_after_failure(group, ranks, now, blame_checkpoint(verdict, seen, ranks, group.history.failures))
     all_exited = len(ranks) == group.spec.world_size and all(r.exit_code == 0 for r in ranks)
     if (
-        started_small(group)
+        has_started_small(group)
         and not all(r.elastic for r in ranks)
         and (all_exited or (training_since(group, ranks, now) or math.inf) <= now)
     ):
-        return too_few_nodes(group, now, "its script does not allow that; see `elastic` in `run.restore`")
+        return end_undersized_group(group, now, "its script does not allow that; see `elastic` in `run.restore`")
     if all_exited:
-        return _all_exited(group, seen, ranks, now)
+        return _handle_clean_exit(group, seen, ranks, now)
     if len(ranks) < group.spec.world_size and now - group.since > LAUNCH_S:
-        return fail(group, now, launch_timeout(now))
-    return await_state(group, seen, now) or _watch(group, seen, ranks, now)
+        return handle_failure(group, now, launch_timeout_verdict(now))
+    return await_state(group, seen, now) or _watch_progress(group, seen, ranks, now)
 
 
-def _watch(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn:
+def _watch_progress(group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float) -> Transition:
     """Check the progress of running ranks, and move them if better nodes are ready."""
     hang = check_hang(group, seen, ranks, now)
     if hang.verdict is not None:
         if (excused := blame_storage(group, seen, now, hang.verdict)) is not None:
             return excused
-        return fail(hang.group, now, hang.verdict) if hang.all_ranks else restart_after(hang.group, ranks, now, hang.verdict)
+        return (
+            handle_failure(hang.group, now, hang.verdict) if hang.all_ranks else restart_after_failure(hang.group, ranks, now, hang.verdict)
+        )
     group = hang.group
-    freed: tuple[Action, ...] = (Unstage(),) if any(a.status and a.status.staged for a in seen.agents) and has_served(group, ranks) else ()
+    freed: tuple[CoordinatorAction, ...] = (
+        (UnstageCheckpoints(),) if any(a.status and a.status.staged for a in seen.agents) and can_unstage(group, ranks) else ()
+    )
     if not group.generation.training:
         ready_at = training_since(group, ranks, now)
         if ready_at is not None and ready_at <= now:
-            group = now_training(group, ranks, now)
+            group = mark_training(group, ranks, now)
         elif not has_own_progress(group, seen):
             look_again_at = min(t for t in (ready_at, hang.look_again_at, now + 60.0) if t is not None)
-            return Decision(group, (*freed, *hang.actions), "WaitingForFirstStep", look_again_at)
+            return GroupDecision(group, (*freed, *hang.actions), "WaitingForFirstStep", look_again_at)
     group, move = begin_move(group, seen, ranks, now)
-    return Decision(group, (*freed, *hang.actions, *move), "Examining" if hang.actions else "Training", hang.look_again_at)
+    return GroupDecision(group, (*freed, *hang.actions, *move), "Examining" if hang.actions else "Training", hang.look_again_at)
 
 
-def _cause_known_at(seen: Observation, failed_at: float) -> float:
+def _cause_known_at(seen: GroupObservation, failed_at: float) -> float:
     """Return until when to wait for the real cause. If an agent has not responded since the failure, its node may be lost."""
     unheard = any(a.heard_at is not None and a.heard_at < failed_at for a in seen.agents)
     return failed_at + (AGENT_LOST_S + heartbeat_s(len(seen.agents)) - SHORTEST_S if unheard else REAL_CAUSE_S)
 
 
-def _all_exited(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn:
+def _handle_clean_exit(group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float) -> Transition:
     """All ranks exited with code 0. Check the conditions in ``success``, and store the outputs."""
     if problem := find_wrong_ending(group):
         return abandon_repeat(group, now, problem)
@@ -286,66 +312,75 @@ def _all_exited(group: Group, seen: Observation, ranks: tuple[RankReport, ...], 
     looked = [a.status.missing_files for a in seen.agents if a.status and a.status.missing_files is not None]
     missing = tuple(f for f in spec.success.files if all(f in names for names in looked))
     unknown = missing and len(looked) < spec.training_nodes
-    if unknown and now - max(r.ended_at or now for r in ranks) <= FILES_S and not gone_agents(seen, now):
-        return Decision(group, (), "LookingForFiles", now + REPEAT_S)
+    if unknown and now - max(r.ended_at or now for r in ranks) <= FILES_S and not list_lost_agents(seen, now):
+        return GroupDecision(group, (), "LookingForFiles", now + REPEAT_S)
     unfinished = judge_unseen_files(missing, now) if unknown else judge_success(ranks, spec.success.steps, missing, now)
     if unfinished is not None:
-        return fail(group, now, unfinished)
+        return handle_failure(group, now, unfinished)
     if not group.generation.training:
-        group = now_training(group, ranks, now)
-    return await_outputs(group, seen, now) or group.go(Stage.FINISHING, now)
+        group = mark_training(group, ranks, now)
+    return await_outputs(group, seen, now) or group.go(CoordinatorState.FINISHING, now)
 
 
-def _stop(group: Group, seen: Observation, now: float) -> Turn:
+def _decide_stopping(group: Group, seen: GroupObservation, now: float) -> Transition:
     """Wait until all ranks have ended and lost agents have been replaced. Then start the next generation."""
-    gone = gone_agents(seen, now)
+    gone = list_lost_agents(seen, now)
     if gone and now - group.since > AGENT_RETURN_S:
         node = group.place(gone[0].index).label
         text = f"the agent on node {node} was lost and could not be replaced within {AGENT_RETURN_S:.0f} s"
         return lose_group(group, now, Reason.NODE_LOST, text)
-    if gone or not all_stopped(seen):
+    if gone or not are_all_ranks_stopped(seen):
         stuck = [pid for a in seen.agents if a.status for pid in a.status.stuck]
         if stuck and now - group.since > AGENT_RETURN_S:
             return lose_group(group, now, Reason.PROCESSES_STUCK, f"processes {stuck} survived SIGKILL. Restart their node")
         return stop_ranks(group, seen, now)
-    if copying(seen) or would_strand_files(group, seen):  # agents give up if storage stalls, and a shutdown soon ends the group
-        return Decision(group, (), "CopyingFiles", now + REPEAT_S)
-    if breaks(seen, now) and now - group.since < AGENT_RETURN_S:  # it heals, or one of its nodes soon counts as lost
-        return Decision(group, (), "WaitingForNetwork", now + REPEAT_S)
-    if needs_new_lineup(group, now):
-        return group.go(Stage.REPLACING, now)
+    if is_copying_files(seen) or would_strand_files(group, seen):  # agents give up if storage stalls, and a shutdown soon ends the group
+        return GroupDecision(group, (), "CopyingFiles", now + REPEAT_S)
+    if list_link_failures(seen, now) and now - group.since < AGENT_RETURN_S:  # it heals, or one of its nodes soon counts as lost
+        return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
+    if needs_node_change(group, now):
+        return group.go(CoordinatorState.REPLACING, now)
     if group.recovery is not None and group.recovery.stopped_at is None:
         group = replace(group, recovery=replace(group.recovery, stopped_at=now))
     if group.history.not_before is not None and now < group.history.not_before:
         group = replace(group, since=group.history.not_before)  # a pause must not use up the time in which a lost agent may return
-        return Decision(group, (), "BackingOff", group.history.not_before)
+        return GroupDecision(group, (), "BackingOff", group.history.not_before)
     if not all(a.status and a.status.ready for a in seen.agents):
-        return group.go(Stage.WARMING, now)
-    return _start(group, seen, now)
+        return group.go(CoordinatorState.WARMING, now)
+    return _start_generation(group, seen, now)
 
 
-def _save(group: Group, seen: Observation, now: float) -> Turn:
+def _decide_save(group: Group, seen: GroupObservation, now: float) -> Transition:
     if group.end is not None or group.result.outcome is not None:
-        return saving(group, seen, now)
-    if group.depends_on_holder and not (group.roster.vacates or at_rung(group)):
+        return decide_saving(group, seen, now)
+    if group.depends_on_holder and not (group.roster.should_vacate or is_at_rung(group)):
         return save_copy(group, seen, now)
     return save_and_vacate(group, seen, now)
 
 
-_BETWEEN_GENERATIONS = frozenset({Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.STOPPING, Stage.REPLACING})
-_ENDS_AT_ONCE = _BETWEEN_GENERATIONS | {Stage.LAUNCHING}
-_HANDLERS: Mapping[Stage, Callable[[Group, Observation, float], Turn]] = {
-    Stage.PLACING: _place,
-    Stage.WARMING: _warm,
-    Stage.LOCATING: locate,
-    Stage.STAGING: stage,
-    Stage.LAUNCHING: _launch,
-    Stage.TRAINING: _train,
-    Stage.STOPPING: _stop,
-    Stage.REPLACING: replace_nodes,
-    Stage.FINISHING: finish,
-    Stage.ENDING: end,
-    Stage.SAVING: _save,
-    Stage.CLOSING: closing,
-    Stage.ENDED: ended,
+_BETWEEN_GENERATIONS = frozenset(
+    {
+        CoordinatorState.PLACING,
+        CoordinatorState.WARMING,
+        CoordinatorState.LOCATING,
+        CoordinatorState.STAGING,
+        CoordinatorState.STOPPING,
+        CoordinatorState.REPLACING,
+    }
+)
+_ENDS_AT_ONCE = _BETWEEN_GENERATIONS | {CoordinatorState.LAUNCHING}
+_HANDLERS: Mapping[CoordinatorState, Callable[[Group, GroupObservation, float], Transition]] = {
+    CoordinatorState.PLACING: _decide_placing,
+    CoordinatorState.WARMING: _decide_warming,
+    CoordinatorState.LOCATING: decide_locating,
+    CoordinatorState.STAGING: decide_staging,
+    CoordinatorState.LAUNCHING: _decide_launching,
+    CoordinatorState.TRAINING: _decide_training,
+    CoordinatorState.STOPPING: _decide_stopping,
+    CoordinatorState.REPLACING: replace_nodes,
+    CoordinatorState.FINISHING: finish_group,
+    CoordinatorState.ENDING: decide_ending,
+    CoordinatorState.SAVING: _decide_save,
+    CoordinatorState.CLOSING: decide_closing,
+    CoordinatorState.ENDED: decide_ended,
 }

@@ -13,12 +13,19 @@ from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.protocol.report import RankPhase
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FollowUp, Outcome, RankReport
-from workers.policy.checkpoints.final_checkpoint import AFTER_WAITING, FINAL_SAVE_S, save_last
-from workers.policy.diagnosis.incidents import put
+from workers.policy.checkpoints.final_checkpoint import AFTER_WAITING, FINAL_SAVE_S, save_final_checkpoint
+from workers.policy.diagnosis.incidents import put_incident
 from workers.policy.integrity.second_try import settle_errors
 from workers.policy.model.actions import StopRanks, TerminateRanks
-from workers.policy.model.group import REPEAT_S, Decision, Group, Stage
-from workers.policy.model.observation import AGENT_RETURN_S, Observation, copying, gone_agents, ranks_of, storage_problem
+from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision
+from workers.policy.model.observation import (
+    AGENT_RETURN_S,
+    GroupObservation,
+    find_storage_problem,
+    is_copying_files,
+    list_lost_agents,
+    list_rank_reports,
+)
 
 ON_REQUEST = "ended on request"
 NO_TRAINER = (
@@ -28,25 +35,25 @@ NO_TRAINER = (
 STOP_LIMIT_S = 120.0  # after this, removing the group must end the ranks
 
 
-def finish(group: Group, seen: Observation, now: float) -> Decision:
+def finish_group(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
     group = settle_errors(group, now, has_finished=True)
-    last = save_last(group, seen, now)
+    last = save_final_checkpoint(group, seen, now)
     if isinstance(last, tuple):
-        return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
+        return GroupDecision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
     if last is not None:
         message = f"all ranks exited with code 0, but the final checkpoint could not be written: {last}"
         outcome, reason = Outcome.SUCCEEDED, Reason.COMPLETED
         if group.storage_wait is not None:  # the wait was cut short, so the last steps must run again
             outcome, reason = (Outcome.STOPPED, Reason.STOPPED) if group.end else (Outcome.LOST, Reason.STORAGE_UNAVAILABLE)
-        return close_group(_unsaved(group, now, last), now, outcome, reason, message)
+        return close_group(_mark_unsaved(group, now, last), now, outcome, reason, message)
     checked = group.spec.success.steps or group.spec.success.files or group.spec.outputs
     if FRAMEWORKS[group.spec.framework].base and not group.progress.reports_steps and not group.protection.has_stepped_down:
-        group = group.say(now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(group.spec.framework))
+        group = group.with_event(now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(group.spec.framework))
     elif group.progress.best_step is None and group.progress.counted_step is None and not group.stored.checkpoints and not checked:
         text = (
             "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. Set `outputs` in the spec to check results"
         )
-        group = group.say(now, EventReason.FINISHED_WITHOUT_PROGRESS, text)
+        group = group.with_event(now, EventReason.FINISHED_WITHOUT_PROGRESS, text)
     only = group.spec.role_of(0) or "rank"
     message = f"the {only} exited with code 0" if group.spec.world_size == 1 else f"all {group.spec.world_size} ranks exited with code 0"
     group = _warn_of_final_nan(group, now)
@@ -63,7 +70,7 @@ def _warn_of_final_nan(group: Group, now: float) -> Group:
         f"rank {rank.rank} reported NaN or infinite values of {names} from step {rank.nonfinite_since} to the end. "
         "The weights may be ruined, so check the result. Set restart.stop_on_nan to make such a job fail"
     )
-    return group.say(now, EventReason.DIVERGED, text, rank.rank)
+    return group.with_event(now, EventReason.DIVERGED, text, rank.rank)
 
 
 def _no_step_remark(group: Group) -> str:
@@ -79,52 +86,56 @@ def _no_step_remark(group: Group) -> str:
     return f"; it started from step {origin.step} and made no new step"
 
 
-def _unsaved(group: Group, now: float, why: str) -> Group:
-    return group.with_result(unsaved=why).say(now, EventReason.CHECKPOINT_FAILED, f"the final checkpoint was not written: {why}")
+def _mark_unsaved(group: Group, now: float, why: str) -> Group:
+    return group.with_result(unsaved=why).with_event(now, EventReason.CHECKPOINT_FAILED, f"the final checkpoint was not written: {why}")
 
 
-def end_idle(group: Group, now: float) -> Group:
+def end_idle_group(group: Group, now: float) -> Group:
     """End a group that is not training. Save the snapshots of the last generation if requested, unless the group was rolling back."""
     assert group.end is not None
     if group.end.save and group.may_hold_state:
-        return group.say(now, EventReason.ENDING, "the job was not training; its newest state is being saved").go(Stage.SAVING, now)
-    group = group.say(now, EventReason.ENDING, "the job was not training, so it ends at once")
+        return group.with_event(now, EventReason.ENDING, "the job was not training; its newest state is being saved").go(
+            CoordinatorState.SAVING, now
+        )
+    group = group.with_event(now, EventReason.ENDING, "the job was not training, so it ends at once")
     return group.close(now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
 
 
-def saving(group: Group, seen: Observation, now: float) -> Decision:
+def decide_saving(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
     """End the ranks, then write their newest snapshots to storage."""
-    last = save_last(group, seen, now) if group.end is None or group.end.save else None
+    last = save_final_checkpoint(group, seen, now) if group.end is None or group.end.save else None
     if isinstance(last, tuple):
-        return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
+        return GroupDecision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
     if last is not None:
-        group = _unsaved(group, now, last)
+        group = _mark_unsaved(group, now, last)
     if group.result.outcome is not None:
         return close_group(group, now, group.result.outcome, Reason(group.result.reason), group.result.message)
     return close_group(group, now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
 
 
-def give_up(group: Group, now: float, outcome: Outcome, reason: Reason, message: str) -> Decision:
+def end_after_failure(group: Group, now: float, outcome: Outcome, reason: Reason, message: str) -> GroupDecision:
     """End the group after a failure, and save its newest state first."""
     closed = close_group(group, now, outcome, reason, message)
-    return replace(closed, group=closed.group.go(Stage.SAVING, now)) if group.may_hold_state else closed
+    return replace(closed, group=closed.group.go(CoordinatorState.SAVING, now)) if group.may_hold_state else closed
 
 
-def end(group: Group, seen: Observation, now: float) -> Decision:
+def decide_ending(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
     asked = group.end
     assert asked is not None
-    ranks = ranks_of(group, seen)
+    ranks = list_rank_reports(group, seen)
     all_ended = len(ranks) == group.spec.world_size and all(r.ended_at is not None for r in ranks)
     if all_ended or now >= group.since + asked.grace_s:
         if all_ended:
-            group = group.say(now, EventReason.ENDING, f"all ranks exited within the grace period of {asked.grace_s:g} s")
+            group = group.with_event(now, EventReason.ENDING, f"all ranks exited within the grace period of {asked.grace_s:g} s")
         else:
             text = f"ranks still ran after the grace period of {asked.grace_s:g} s; sent SIGKILL"
-            group = group.say(now, EventReason.ENDING, text + _dead_rank_remark(ranks))
+            group = group.with_event(now, EventReason.ENDING, text + _dead_rank_remark(ranks))
         if asked.save and group.may_hold_state:
-            return saving(group.go(Stage.SAVING, now), seen, now)
+            return decide_saving(group.go(CoordinatorState.SAVING, now), seen, now)
         return close_group(_report_unsaved(group, ranks, now), now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
-    return Decision(group, (TerminateRanks(group.generation.number),), "GraceRunning", min(now + REPEAT_S, group.since + asked.grace_s))
+    return GroupDecision(
+        group, (TerminateRanks(group.generation.number),), "GraceRunning", min(now + REPEAT_S, group.since + asked.grace_s)
+    )
 
 
 def _dead_rank_remark(ranks: tuple[RankReport, ...]) -> str:
@@ -149,23 +160,23 @@ def _report_unsaved(group: Group, ranks: tuple[RankReport, ...], now: float) -> 
     names = ", ".join(str(r.rank) for r in unsaved[:8])
     how = "ended without saving" if first.reports_steps else "ended by a signal or with an error"
     text = f"rank{'' if len(unsaved) == 1 else 's'} {names} {how}: {where}; {kept}"
-    return group.say(now, EventReason.ENDING, text, first.rank)
+    return group.with_event(now, EventReason.ENDING, text, first.rank)
 
 
-def lose_group(group: Group, now: float, reason: Reason, message: str, *, saves: bool = False) -> Decision:
+def lose_group(group: Group, now: float, reason: Reason, message: str, *, saves: bool = False) -> GroupDecision:
     if group.recovery is not None:
-        group = put(group, replace(group.recovery.incident, action=FollowUp.RELAUNCH, action_reason=message))
-    cannot_start = reason in (Reason.CANNOT_START, Reason.START_TIMEOUT) and group.stage is not Stage.PLACING
+        group = put_incident(group, replace(group.recovery.incident, action=FollowUp.RELAUNCH, action_reason=message))
+    cannot_start = reason in (Reason.CANNOT_START, Reason.START_TIMEOUT) and group.stage is not CoordinatorState.PLACING
     saves |= cannot_start or (reason in AFTER_WAITING and not group.first)  # otherwise storage has the newest state
-    return (give_up if saves else close_group)(group, now, Outcome.LOST, reason, message)
+    return (end_after_failure if saves else close_group)(group, now, Outcome.LOST, reason, message)
 
 
-def close_group(group: Group, now: float, outcome: Outcome, reason: Reason, message: str) -> Decision:
+def close_group(group: Group, now: float, outcome: Outcome, reason: Reason, message: str) -> GroupDecision:
     group = group.close(now, outcome, reason, message)
-    return Decision(group, (StopRanks(group.generation.number),), reason, now + REPEAT_S)
+    return GroupDecision(group, (StopRanks(group.generation.number),), reason, now + REPEAT_S)
 
 
-def _keeps_files(group: Group, seen: Observation, now: float) -> bool:
+def _keeps_files(group: Group, seen: GroupObservation, now: float) -> bool:
     """Return whether the group stays for files of the script that an object store has not accepted yet."""
     request = seen.end or group.end
     is_urgent = group.roster.vacate is not None and group.roster.vacate.urgent
@@ -175,23 +186,23 @@ def _keeps_files(group: Group, seen: Observation, now: float) -> bool:
     return any(a.status and a.status.retries_files and a.missing_since is None and not a.node_lost for a in seen.agents)
 
 
-def closing(group: Group, seen: Observation, now: float) -> Decision:
+def decide_closing(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
     if _keeps_files(group, seen, now):
-        problem = storage_problem(group, seen, needs_writes=True)
+        problem = find_storage_problem(group, seen, needs_writes=True)
         waiting = group if problem is None else group.waiting_for_storage(now, problem)
-        return Decision(waiting, (StopRanks(group.generation.number),), "WaitingForStorage", now + REPEAT_S)
+        return GroupDecision(waiting, (StopRanks(group.generation.number),), "WaitingForStorage", now + REPEAT_S)
     group = replace(group, storage_wait=None)
-    gone = {a.index for a in gone_agents(seen, now)}
+    gone = {a.index for a in list_lost_agents(seen, now)}
     present = [a for a in seen.agents if a.status is not None and a.index not in gone]
     patient = now - group.since <= AGENT_RETURN_S and group.result.unsaved is None  # else the final checkpoint has waited already
-    if copying(seen) and now - group.since <= FINAL_SAVE_S:
-        return Decision(group, (StopRanks(group.generation.number),), "CopyingFiles", now + REPEAT_S)
+    if is_copying_files(seen) and now - group.since <= FINAL_SAVE_S:
+        return GroupDecision(group, (StopRanks(group.generation.number),), "CopyingFiles", now + REPEAT_S)
     late = now - group.since > STOP_LIMIT_S
     if late or all(a.status and (a.status.stopped or (a.status.stuck and not patient)) for a in present):
         assert group.result.outcome is not None
-        group = group.go(Stage.ENDED, now).with_result(ended_at=group.result.ended_at or _ended_at(group, now))
-        return Decision(group, (), group.result.reason)
-    return Decision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
+        group = group.go(CoordinatorState.ENDED, now).with_result(ended_at=group.result.ended_at or _ended_at(group, now))
+        return GroupDecision(group, (), group.result.reason)
+    return GroupDecision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
 
 
 def _ended_at(group: Group, now: float) -> float:
@@ -200,5 +211,5 @@ def _ended_at(group: Group, now: float) -> float:
     return max(ends) if ends and len(ends) == len(group.ranks) else now
 
 
-def ended(group: Group, seen: Observation, now: float) -> Decision:
-    return Decision(group, (), group.result.reason)
+def decide_ended(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
+    return GroupDecision(group, (), group.result.reason)

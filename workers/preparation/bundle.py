@@ -47,7 +47,7 @@ def _entries(url: str | None, paths: Collection[str]) -> Iterator[list[tuple[zip
         raise UnusableJob(f"cannot unpack the bundle: {error}") from error
 
 
-def unpack(url: str | None, into: Path, paths: Collection[str] = EVERYTHING) -> None:
+def unpack_bundle(url: str | None, into: Path, paths: Collection[str] = EVERYTHING) -> None:
     """Unpack the files at or below ``paths``, with their modes. Raises UnusableJob, OSError."""
     with _entries(url, paths) as entries:
         for bundle, entry in entries:
@@ -56,8 +56,8 @@ def unpack(url: str | None, into: Path, paths: Collection[str] = EVERYTHING) -> 
                 os.chmod(target, mode | 0o600)
 
 
-def digest(url: str | None, paths: Collection[str]) -> str:
-    """Return a SHA-256 of what ``unpack`` would write. Raises like it."""
+def hash_bundle_paths(url: str | None, paths: Collection[str]) -> str:
+    """Return a SHA-256 of what ``unpack_bundle`` would write. Raises like it."""
     whole = hashlib.sha256()
     with _entries(url, paths) as entries:
         for bundle, entry in sorted(entries, key=lambda pair: pair[1].filename):

@@ -23,7 +23,7 @@ from concurrent import futures
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from keepstep.protocol.node_files import write_whole
+from keepstep.protocol.node_files import write_atomically
 from workers.system.background import start_thread
 from workers.system.private_files import is_own_folder, make_private
 
@@ -35,7 +35,7 @@ FLUSH_WAIT_S = 30.0
 
 
 @dataclass(frozen=True)
-class Entry:
+class CacheEntry:
     """A complete folder. It stays until ``close``, or until this process ends."""
 
     path: Path
@@ -69,15 +69,15 @@ class NodeCache:
         text = os.environ.get(LIMIT) or str(DEFAULT_GB)
         with contextlib.suppress(ValueError):
             if 0 <= float(text) < math.inf:
-                return cls(chosen_root(), float(text) * 2**30)
+                return cls(cache_root(), float(text) * 2**30)
         raise ValueError(f"{LIMIT} on the node must be a number of GiB, not {text!r}")
 
-    def use(self, name: str, make: Callable[[Path], None], waiting: Callable[[], None]) -> Entry:
+    def use(self, name: str, make: Callable[[Path], None], waiting: Callable[[], None]) -> CacheEntry:
         """Return the folder ``name``. If it is not complete, call ``make`` with the empty folder, or wait for the process that does.
 
         ``name`` has no dot. ``waiting`` is called often during a wait, and may raise to end it."""
         make_private(self.root)
-        entry = Entry(self.root / name, self._lock(f"{name}.use", fcntl.LOCK_SH, waiting))
+        entry = CacheEntry(self.root / name, self._lock(f"{name}.use", fcntl.LOCK_SH, waiting))
         try:
             if self._mark(name) is None:
                 with _closing(self._lock(f"{name}.make", fcntl.LOCK_EX, waiting)):
@@ -91,7 +91,7 @@ class NodeCache:
             raise
         return entry
 
-    def _make(self, entry: Entry, make: Callable[[Path], None]) -> None:
+    def _make(self, entry: CacheEntry, make: Callable[[Path], None]) -> None:
         Path(f"{entry.path}.complete").unlink(missing_ok=True)
         _remove(entry.path)
         self.evict()
@@ -104,7 +104,7 @@ class NodeCache:
         self._settle(entry, self._write_mark(entry.path.name, None))
 
     @contextlib.contextmanager
-    def changing(self, entry: Entry) -> Iterator[None]:
+    def changing(self, entry: CacheEntry) -> Iterator[None]:
         """Let a program change a folder that it keeps consistent by itself, such as uv's cache."""
         self._write_mark(entry.path.name, None)
         try:
@@ -113,7 +113,7 @@ class NodeCache:
             with contextlib.suppress(OSError):
                 self._settle(entry, self._write_mark(entry.path.name, None))
 
-    def _settle(self, entry: Entry, mark: dict[str, object]) -> None:
+    def _settle(self, entry: CacheEntry, mark: dict[str, object]) -> None:
         """In the background, flush the folder to disk, record its size, and apply the limit."""
         lock, name = os.dup(entry.lock), entry.path.name
 
@@ -184,7 +184,7 @@ class NodeCache:
         """``size``: None until the folder is on disk."""
         mark: dict[str, object] = {"bytes": size, "boot": _boot(), "id": uuid.uuid4().hex}
         draft = self.root / f"{name}.complete-{mark['id']}"
-        write_whole(self.root / f"{name}.complete", json.dumps(mark).encode(), draft=draft)
+        write_atomically(self.root / f"{name}.complete", json.dumps(mark).encode(), draft=draft)
         return mark
 
     def _used_at(self, name: str) -> float:
@@ -193,11 +193,11 @@ class NodeCache:
         return 0.0
 
 
-def chosen_root() -> Path:
-    return Path(os.environ.get(ROOT) or default_root()).absolute()
+def cache_root() -> Path:
+    return Path(os.environ.get(ROOT) or default_cache_root()).absolute()
 
 
-def default_root() -> Path:
+def default_cache_root() -> Path:
     """Avoid /var/tmp if possible. Any user can write there, and build tools such as Cargo take settings from all folders above."""
     parent = "/var/cache" if os.geteuid() == 0 and os.access("/var/cache", os.W_OK) else "/var/tmp"
     return Path(parent, f"keepstep-{os.geteuid()}")

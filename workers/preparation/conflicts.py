@@ -13,10 +13,10 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
-from workers.preparation.lock import Lock
+from workers.preparation.lock import PackageLock
 
 
-def find_leftovers(name: str, found: Lock, installed: Mapping[str, Distribution]) -> set[str]:
+def find_leftovers(name: str, found: PackageLock, installed: Mapping[str, Distribution]) -> set[str]:
     """Return the inherited packages that the installed version of ``name`` requires, but none of the lock's packages."""
     if name not in installed:
         return set()
@@ -37,7 +37,7 @@ def fit_leftovers(replacements: Iterable[Distribution], leftovers: Mapping[str, 
     return lines
 
 
-def describe_broken(found: Lock, installed: Mapping[str, Distribution]) -> list[str]:
+def describe_broken(found: PackageLock, installed: Mapping[str, Distribution]) -> list[str]:
     """Return a warning for each inherited package that the job did not ask for, and that needs another version of one of the job's."""
     versions = {package["name"]: package.get("version") for package in found.packages}
     warnings = []
@@ -52,7 +52,7 @@ def describe_broken(found: Lock, installed: Mapping[str, Distribution]) -> list[
     return warnings
 
 
-def describe_held_back(found: Lock, unconstrained: Lock, asked: Collection[str]) -> list[str]:
+def describe_held_back(found: PackageLock, unconstrained: PackageLock, asked: Collection[str]) -> list[str]:
     """Return a warning for each package of ``asked`` that would be newer if the job could replace the installed frameworks."""
     warnings = []
     for name in sorted(asked):

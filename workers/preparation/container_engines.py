@@ -31,7 +31,7 @@ _MISSING = re.compile(
 
 
 @dataclass(frozen=True)
-class Engine:
+class ContainerEngine:
     """``name``: one of ENGINES. ``options``: the operator's. ``user``: uid, gid and further groups. ``limits``: such as "nofile=1:2"."""
 
     name: str
@@ -79,7 +79,7 @@ def with_registry(name: str) -> str:
     return name if slash and (first == "localhost" or "." in first or ":" in first) else f"docker.io/{name}"
 
 
-def digests_of(name: str, known: Sequence[str]) -> list[str]:
+def select_digests(name: str, known: Sequence[str]) -> list[str]:
     """Return the image's references by digest in the repository of ``name``. ``known``: in all its repositories."""
 
     def repository(reference: str) -> str:
@@ -88,6 +88,6 @@ def digests_of(name: str, known: Sequence[str]) -> list[str]:
     return [reference for reference in known if repository(reference) == repository(name)]
 
 
-def is_missing(output: str) -> bool:
+def is_image_missing(output: str) -> bool:
     """Whether a pull failed because the registry has no such image for us. Registries answer alike for private and unknown ones."""
     return _MISSING.search(output) is not None

@@ -18,11 +18,11 @@ from concurrent import futures
 from functools import cached_property
 from pathlib import Path
 
-from keepstep.common.validation.env_expansion import Expansion
-from keepstep.common.validation.secret_masking import Mask
+from keepstep.common.validation.env_expansion import VariableExpansion
+from keepstep.common.validation.secret_masking import SecretMask
 from workers.contract.group_spec import GroupSpec
 from workers.contract.names import PREPARATION_LOGS
-from workers.preparation.cache import ROOT, Entry, NodeCache
+from workers.preparation.cache import ROOT, CacheEntry, NodeCache
 from workers.storage.folders import local_path, open_folder
 from workers.system.background import start_thread
 from workers.system.private_files import explain_planted
@@ -44,7 +44,7 @@ class ChangedInput(UnusableJob):
     """An input differs from what the job has trained on."""
 
 
-class Preparation:
+class PreparationContext:
     """``env``: the node's variables, with the mark of the group. ``changed`` is called, from any thread, when ``doing`` has changed."""
 
     def __init__(
@@ -55,11 +55,11 @@ class Preparation:
         self.doing = ""  # for users; empty until there is real work, and after it
         self.changed_inputs: dict[str, str] = {}  # of a retry: a sentence for users, by name
         self.package_conflicts = ""  # for users, if the job's packages do not fit the inherited ones
-        self._node, self._changed, self._mask = node, changed, Mask(secrets.values())
+        self._node, self._changed, self._mask = node, changed, SecretMask(secrets.values())
         self._deadline = time.monotonic() + spec.timeouts.prepare_s
         self._log, self._stored = b"", b""
         self._log_name = f"{time.time_ns()}-{os.getpid()}.log"
-        self._entries: list[Entry] = []
+        self._entries: list[CacheEntry] = []
         self._closed, self._lock = False, threading.Lock()
 
     def use_working_dir(self, work: Path) -> None:
@@ -72,7 +72,7 @@ class Preparation:
     @property
     def job_variables(self) -> dict[str, str]:
         """The job's expanded ``env``, and its secrets."""
-        return {**Expansion(self.spec.env, {**self.env, **self.secrets}).values, **self.secrets}
+        return {**VariableExpansion(self.spec.env, {**self.env, **self.secrets}).values, **self.secrets}
 
     def find_parent_url(self) -> str | None:
         """Return the folder of the job that this one retries, unless it is gone, closed to us, or planted. Raises OSError."""
@@ -135,7 +135,7 @@ class Preparation:
                 f"it was still {self.doing or 'preparing'} after {limit}; see `keepstep logs --preparation`, or raise the limit"
             )
 
-    def entry(self, name: str, what: str, make: Callable[[Path], None]) -> Entry:
+    def entry(self, name: str, what: str, make: Callable[[Path], None]) -> CacheEntry:
         """Return a folder of the cache, see ``NodeCache.use``. ``what``: its name for users. The caller closes it, or calls ``keep``."""
 
         def waiting() -> None:
@@ -144,7 +144,7 @@ class Preparation:
 
         return self.cache.use(name, make, waiting)
 
-    def keep(self, entry: Entry) -> Path:
+    def keep(self, entry: CacheEntry) -> Path:
         """Hold the folder until ``close``, and return it."""
         with self._lock:
             self._entries.append(entry)

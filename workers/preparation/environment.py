@@ -28,14 +28,14 @@ from keepstep.protocol.sanitizing import cut_text
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import bundle, lock
 from workers.preparation.cache import set_writable
-from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
+from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
 from workers.preparation.image import ImagePython, open_image
-from workers.preparation.interpreter import Interpreter
-from workers.preparation.lock import Lock
-from workers.preparation.resolver import lock_of_job
-from workers.preparation.runtime import Runtime
-from workers.preparation.uv import Uv, end_search_at
-from workers.storage.folders import open_folder, read_small
+from workers.preparation.interpreter import BaseInterpreter
+from workers.preparation.lock import PackageLock
+from workers.preparation.resolver import resolve_job_lock
+from workers.preparation.runtime import PreparedRuntime
+from workers.preparation.uv import UvRunner, end_search_at
+from workers.storage.folders import open_folder, read_small_file
 
 KEEPSTEP = Path(keepstep.__file__).parent
 PACKAGES = "packages.txt"  # beside the environment, and in the folder of a job with ``setup``
@@ -44,12 +44,12 @@ SHOWN_CONFLICTS = 800  # characters
 READ_ONLY = shlex.quote("keepstep: other jobs share this environment; add packages to `runtime.packages` in the job spec")
 
 
-def prepare_runtime(preparation: Preparation, runtime: RuntimeSpec, is_first: bool) -> Runtime:
+def prepare_runtime(preparation: PreparationContext, runtime: RuntimeSpec, is_first: bool) -> PreparedRuntime:
     """Return the job's runtime on this node. ``is_first``: of the nodes. Raises CannotPrepare, OSError, errors of storage."""
     image = None if runtime.image is None else open_image(preparation, runtime)
     # A package that uv has compiled in one image may not run in another.
-    uv = Uv(preparation) if image is None else Uv(preparation, image.prefix, f"uv-{image.described.name}")
-    locked, interpreter = lock_of_job(preparation, uv, runtime, is_first, image)
+    uv = UvRunner(preparation) if image is None else UvRunner(preparation, image.prefix, f"uv-{image.described.name}")
+    locked, interpreter = resolve_job_lock(preparation, uv, runtime, is_first, image)
     for warning in locked.warnings:
         preparation.log(warning)
     key, build = _key(preparation, uv, runtime, locked, interpreter), partial(_build, preparation, uv, runtime, locked, interpreter)
@@ -66,15 +66,19 @@ def prepare_runtime(preparation: Preparation, runtime: RuntimeSpec, is_first: bo
         preparation.package_conflicts = _summarize([*replaced, *locked.warnings])
     preparation.log(f"the runtime is {folder / 'venv'}")
     python, env = str(folder / "venv/bin/python"), _variables(preparation, folder / "venv", runtime, interpreter)
-    return Runtime((), python, env) if image is None else Runtime(image.prefix, python, env, image.env, image.hidden, image.container)
+    return (
+        PreparedRuntime((), python, env)
+        if image is None
+        else PreparedRuntime(image.prefix, python, env, image.env, image.hidden, image.container)
+    )
 
 
-def _describe_replaced(base: Interpreter, site: Path) -> list[str]:
+def _describe_replaced(base: BaseInterpreter, site: Path) -> list[str]:
     """Name the frameworks of ``base`` that the job's own packages hide."""
     modules = tuple(module for module in base.frameworks if (site / module / "__init__.py").exists() or any(site.glob(f"{module}-*-info")))
     if not modules:
         return []
-    own = Interpreter(base.path, base.version, (str(site),), modules)
+    own = BaseInterpreter(base.path, base.version, (str(site),), modules)
     return [
         f"The job's packages need {_list_versions(own, modules)}, so it does not use the installed {_list_versions(base, modules)}. "
         "If you did not intend that, loosen the versions in `runtime`"
@@ -88,15 +92,15 @@ def _summarize(conflicts: list[str]) -> str:
     return f"{shown}. `keepstep logs --preparation` shows all conflicts"
 
 
-def _list_versions(interpreter: Interpreter, modules: tuple[str, ...]) -> str:
+def _list_versions(interpreter: BaseInterpreter, modules: tuple[str, ...]) -> str:
     names = {name: f"{package.name} {package.version}" for name, package in interpreter.packages().items()}
     return ", ".join(names.get(canonicalize_name(module), module) for module in modules)
 
 
-def _key(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock, interpreter: Interpreter) -> str:
+def _key(preparation: PreparationContext, uv: UvRunner, runtime: RuntimeSpec, locked: PackageLock, interpreter: BaseInterpreter) -> str:
     node = (interpreter, runtime.inherits and interpreter.listing(), KEEPSTEP, platform.machine(), os.confstr("CS_GNU_LIBC_VERSION"))
     setup = runtime.setup and (runtime.setup, uv.secrets, sorted(uv.variables.items()))
-    job = lock.outside_folders(locked) and preparation.spec.storage_url
+    job = lock.list_external_packages(locked) and preparation.spec.storage_url
     return hashlib.sha256(repr((lock.with_secrets(locked, uv.secrets).text, node, setup, job)).encode()).hexdigest()[:32]
 
 
@@ -111,31 +115,33 @@ def _is_intact(folder: Path) -> bool:
     return False
 
 
-def _require_same_packages(preparation: Preparation, here: str) -> None:
+def _require_same_packages(preparation: PreparationContext, here: str) -> None:
     """The lock does not cover what ``setup`` installs. So compare the result with that of the job's first node."""
     folder = open_folder(preparation.spec.storage_url)
     if folder.size(PACKAGES) is None:
         folder.create(PACKAGES, here.encode())
-    if different := sorted(set(here.split()) ^ set(read_small(folder, PACKAGES).decode().split())):
+    if different := sorted(set(here.split()) ^ set(read_small_file(folder, PACKAGES).decode().split())):
         names = ", ".join(different[:6])
         raise CannotPrepare(f"runtime.setup installed other versions than on the job's first node: {names}; pin them, and retry the job")
 
 
-def _variables(preparation: Preparation, venv: Path, runtime: RuntimeSpec, base: Interpreter) -> dict[str, str]:
+def _variables(preparation: PreparationContext, venv: Path, runtime: RuntimeSpec, base: BaseInterpreter) -> dict[str, str]:
     """Return the variables of the activated environment. If it inherits, the programs of ``base`` are on the path too."""
     search_path = base.search_path if isinstance(base, ImagePython) else preparation.env.get("PATH", os.defpath)
     folders = [str(venv / "bin"), *([os.path.dirname(base.path)] if runtime.inherits else []), search_path]
     return {"VIRTUAL_ENV": str(venv), "PATH": os.pathsep.join(folders)} | ({} if runtime.inherits else {"PYTHONPATH": ""})
 
 
-def _build(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock, interpreter: Interpreter, folder: Path) -> None:
+def _build(
+    preparation: PreparationContext, uv: UvRunner, runtime: RuntimeSpec, locked: PackageLock, interpreter: BaseInterpreter, folder: Path
+) -> None:
     count = len(locked.packages)
     preparation.begin(f"installing {count} package{'s' * (count != 1)}")
     _check_inherited(locked, interpreter)
     venv, code = folder / "venv", folder / "code"
     code.mkdir()
     end_search_at(folder)
-    bundle.unpack(preparation.spec.bundle_url, code, locked.sources)
+    bundle.unpack_bundle(preparation.spec.bundle_url, code, locked.sources)
     uv.run("venv", "--quiet", "--no-project", "--python", interpreter.path, venv, cwd=folder, what="runtime: cannot create the environment")
     site = venv / f"lib/python{interpreter.minor}/site-packages"
     (site / "keepstep").symlink_to(KEEPSTEP)
@@ -157,7 +163,7 @@ def _build(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock,
     _freeze(folder)
 
 
-def _check_inherited(locked: Lock, interpreter: Interpreter) -> None:
+def _check_inherited(locked: PackageLock, interpreter: BaseInterpreter) -> None:
     installed = interpreter.packages() if locked.inherited else {}
     for name, version in locked.inherited.items():
         if name not in installed or Version(installed[name].version) != Version(version):
@@ -168,7 +174,7 @@ def _check_inherited(locked: Lock, interpreter: Interpreter) -> None:
             )
 
 
-def _add_scripts(venv: Path, base: Interpreter) -> None:
+def _add_scripts(venv: Path, base: BaseInterpreter) -> None:
     """Make inherited scripts such as ``torchrun`` run in this environment, and not in the one that they come from."""
     for script in base.scripts():
         if not os.path.lexists(venv / "bin" / script.name):
@@ -188,7 +194,13 @@ def _write_program(file: Path, command: str) -> None:
 
 
 def _set_up(
-    preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock, base: Interpreter, folder: Path, env: dict[str, str]
+    preparation: PreparationContext,
+    uv: UvRunner,
+    runtime: RuntimeSpec,
+    locked: PackageLock,
+    base: BaseInterpreter,
+    folder: Path,
+    env: dict[str, str],
 ) -> None:
     """Run ``setup`` with a ``pip`` that keeps the locked versions, and leaves inherited packages alone."""
     preparation.begin("running runtime.setup")

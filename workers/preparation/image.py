@@ -21,20 +21,20 @@ from pathlib import Path
 from uv import find_uv_bin
 
 import keepstep
-from keepstep.accelerators.vendors import AMD, node_vendor
-from keepstep.launcher.container import NOT_STARTED, Container
+from keepstep.accelerators.vendors import AMD, detect_vendor
+from keepstep.launcher.container import NOT_STARTED, ContainerCommand
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import container_engines
-from workers.preparation.container_engines import APPTAINER, ENGINE, ENGINES, OPTIONS, Engine
-from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
-from workers.preparation.image_pull import Images
+from workers.preparation.container_engines import APPTAINER, ENGINE, ENGINES, OPTIONS, ContainerEngine
+from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
+from workers.preparation.image_pull import ImagePuller
 from workers.preparation.input_mounts import list_input_mounts
-from workers.preparation.interpreter import FIND_PACKAGES, OLDEST, Interpreter
+from workers.preparation.interpreter import FIND_PACKAGES, OLDEST, BaseInterpreter
 from workers.preparation.uv import index_variables
 from workers.storage.folders import local_path
 from workers.system.private_files import make_private
 from workers.system.processes import LINKS, SHM, USERS_TMP, container_folder
-from workers.system.unix_users import own
+from workers.system.unix_users import user_folder
 
 _NO_PROGRAM = re.compile(r"executable file.* not found|(exec|stat)\b.*python3?\b.*no such file or directory", re.IGNORECASE)
 # Old versions of Python must get far enough to name their version.
@@ -62,7 +62,7 @@ with open(os.path.join(sys.argv[1], "python.json"), "w") as result:
 
 
 @dataclass(frozen=True)
-class ImagePython(Interpreter):
+class ImagePython(BaseInterpreter):
     """The node cannot see its files. ``described``: the folder of the cache that stands in for them. Its name covers the image's content.
 
     ``prefix``: runs the rest of the line in a new container. ``env``, ``hidden``, ``container``: see ``Runtime``."""
@@ -73,27 +73,27 @@ class ImagePython(Interpreter):
     prefix: tuple[str, ...] = field(default=(), repr=False)
     env: dict[str, str] = field(default_factory=dict, repr=False)
     hidden: dict[str, str] = field(default_factory=dict, repr=False)
-    container: Container | None = field(default=None, repr=False)
+    container: ContainerCommand | None = field(default=None, repr=False)
 
     def listing(self) -> list[str]:
         return []  # an image never changes
 
     def packages(self) -> dict[str, Distribution]:
         copies = tuple(str(self.described / f"packages/{number}") for number in range(len(self.sites)))
-        return Interpreter(self.path, self.version, copies, self.frameworks).packages()
+        return BaseInterpreter(self.path, self.version, copies, self.frameworks).packages()
 
     def scripts(self) -> list[Path]:
         return [Path(program) for program in self.programs]
 
 
-def open_image(preparation: Preparation, runtime: RuntimeSpec) -> ImagePython:
+def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePython:
     """Get the job's image, and return its Python. Raises CannotPrepare, OSError, errors of storage."""
     assert runtime.image is not None
     engine = _engine(preparation, runtime.image)
     # The engine outlives the job's mark and its folder for temporary files.
     env = {name: value for name, value in preparation.env.items() if not name.startswith("KEEPSTEP_") and name != "TMPDIR"}
     env |= {"TMPDIR": os.environ["TMPDIR"]} if "TMPDIR" in os.environ else {}
-    images = Images(preparation, engine, env)
+    images = ImagePuller(preparation, engine, env)
     image, content = images.of_job(runtime.image)
     name = f"image-{hashlib.sha256(repr((content, engine.name, engine.options, runtime.venv, _DESCRIBE)).encode()).hexdigest()[:32]}"
     described = preparation.keep(preparation.entry(name, "its image", partial(_describe, images, runtime, image)))
@@ -110,22 +110,22 @@ def open_image(preparation: Preparation, runtime: RuntimeSpec) -> ImagePython:
         preparation.env, variables, [*preparation.spec.env, *preparation.secrets], [*mounts, *inputs]
     )
     command = engine.command(image, path, mounts, _devices(preparation), inputs)
-    container = Container(command, env, hidden, sorted({*mounts, *inputs.values()}))
+    container = ContainerCommand(command, env, hidden, sorted({*mounts, *inputs.values()}))
     hidden_before_job = container_engines.hidden_variables(preparation.env, variables, (), [*mounts, *inputs])
     prefix = container.prefix(preparation.tmp / ".container.json")
     return replace(python, prefix=prefix, env=variables, hidden=hidden_before_job, container=container)
 
 
-def _mounts(preparation: Preparation) -> dict[str, bool]:
+def _mounts(preparation: PreparationContext) -> dict[str, bool]:
     """Return all paths of the node that the job's containers see, and whether each is writable."""
     spec, of_node = preparation.spec, index_variables(preparation.env, {})
     tmp = preparation.tmp.parent if preparation.tmp.parent == container_folder(spec.job_id) else preparation.tmp
-    writable = [preparation.cache.root, local_path(spec.storage_url) or own(USERS_TMP) / spec.job_id, tmp, own(SHM)]
+    writable = [preparation.cache.root, local_path(spec.storage_url) or user_folder(USERS_TMP) / spec.job_id, tmp, user_folder(SHM)]
     of_indexes = [word for name in ("SSL_CERT_FILE", "UV_CONFIG_FILE", "UV_FIND_LINKS") for word in of_node.get(name, "").split(",")]
     read_only = [Path(keepstep.__file__).parent, find_uv_bin(), "/etc/uv", *of_indexes]
     if spec.inputs:  # they are prepared later, but only a path that exists can be mounted
-        make_private(own(LINKS))
-        read_only.append(own(LINKS))
+        make_private(user_folder(LINKS))
+        read_only.append(user_folder(LINKS))
     found = dict.fromkeys(map(str, read_only), False) | dict.fromkeys(map(str, writable), True)
     return {form: mode for path, mode in found.items() if os.path.isabs(path) and os.path.exists(path) for form in _forms(path)}
 
@@ -135,7 +135,7 @@ def _forms(path: str) -> set[str]:
     return {os.path.normpath(path), os.path.realpath(path)}
 
 
-def _engine(preparation: Preparation, image: str) -> Engine:
+def _engine(preparation: PreparationContext, image: str) -> ContainerEngine:
     if (chosen := os.environ.get(ENGINE)) and os.path.basename(chosen) not in ENGINES:
         raise CannotPrepare(f"{ENGINE} on the node must be {', '.join(ENGINES)} or a path to one of them, not {chosen!r}")
     allowed = (APPTAINER,) if image.startswith("/") else ENGINES
@@ -143,7 +143,7 @@ def _engine(preparation: Preparation, image: str) -> Engine:
     for name in wanted:
         if program := shutil.which(name, path=preparation.env.get("PATH")):
             user = (os.geteuid(), os.getegid(), *os.getgroups())
-            return Engine(os.path.basename(name), program, shlex.split(os.environ.get(OPTIONS, "")), user, _limits())
+            return ContainerEngine(os.path.basename(name), program, shlex.split(os.environ.get(OPTIONS, "")), user, _limits())
     raise CannotPrepare(f"runtime.image: this node has no {' or '.join(wanted)} on its PATH; install it, or set {ENGINE} on the node")
 
 
@@ -155,12 +155,12 @@ def _limits() -> list[str]:
     return [f"{name}={pair[0]}:{pair[1]}" for name, pair in (limits | {"nproc": (soft, hard)}).items()]
 
 
-def _devices(preparation: Preparation) -> list[str]:
-    gpus = container_engines.AMD if node_vendor() is AMD else container_engines.NVIDIA
+def _devices(preparation: PreparationContext) -> list[str]:
+    gpus = container_engines.AMD if detect_vendor() is AMD else container_engines.NVIDIA
     return [gpus] * bool(preparation.spec.resources.gpus_per_node) + [container_engines.INFINIBAND] * os.path.isdir("/dev/infiniband")
 
 
-def _describe(images: Images, runtime: RuntimeSpec, image: str, folder: Path) -> None:
+def _describe(images: ImagePuller, runtime: RuntimeSpec, image: str, folder: Path) -> None:
     preparation = images.preparation
     preparation.begin("reading its image")
     candidates = ("python3", "python") if runtime.venv is None else (f"{runtime.venv}/bin/python",)

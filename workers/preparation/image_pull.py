@@ -10,16 +10,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from workers.preparation.container_engines import APPTAINER, Engine, digests_of, is_missing, with_registry
-from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
-from workers.storage.folders import open_folder, read_small
+from workers.preparation.container_engines import APPTAINER, ContainerEngine, is_image_missing, select_digests, with_registry
+from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
+from workers.storage.folders import open_folder, read_small_file
 
 PIN = "image.json"
 SIF_HEADER_BYTES = 1 << 16  # it has a random id for each build, and the size and time of each part
 
 
 @dataclass(frozen=True)
-class Pin:
+class ImagePin:
     """``name``: as in the spec. ``id``: of its content. ``digests``: references by which a registry may have that content."""
 
     name: str
@@ -28,22 +28,22 @@ class Pin:
 
 
 @dataclass(frozen=True)
-class Images:
+class ImagePuller:
     """The images of one node. ``env``: for the engine. Methods raise CannotPrepare, OSError, errors of storage."""
 
-    preparation: Preparation
-    engine: Engine
+    preparation: PreparationContext
+    engine: ContainerEngine
     env: Mapping[str, str]
 
     def of_job(self, name: str) -> tuple[str, str]:
         """Return what the engine calls the job's image, and the id of its content."""
         spec = self.preparation.spec
-        if (pin := _stored(spec.storage_url)) is None:
+        if (pin := _read_pin(spec.storage_url)) is None:
             parent_url = self.preparation.find_parent_url()
-            earlier = None if parent_url is None else _stored(parent_url)
+            earlier = None if parent_url is None else _read_pin(parent_url)
             pin = earlier if earlier is not None and earlier.name == name else self._newest(name)
             open_folder(spec.storage_url).create(PIN, json.dumps(vars(pin)).encode())
-            pin = _stored(spec.storage_url)
+            pin = _read_pin(spec.storage_url)
             assert pin is not None
         self.preparation.log(f"the image is {(pin.digests or [pin.id])[0]}")
         if self.engine.name == APPTAINER:
@@ -51,16 +51,16 @@ class Images:
         found = self._local(pin)
         return found, found
 
-    def _newest(self, name: str) -> Pin:
+    def _newest(self, name: str) -> ImagePin:
         if name.startswith("/"):
-            return Pin(name, _file_id(name), [])
+            return ImagePin(name, _file_id(name), [])
         if self.engine.name == APPTAINER:
             if "@" not in name:
                 raise UnusableJob(
                     f"runtime.image: this node uses Apptainer, which cannot keep the tag {name} the same for the whole job; "
                     "write NAME@sha256:DIGEST, or the path of a .sif file"
                 )
-            return Pin(name, name.partition("@")[2], [re.sub(r":[^/@]+@", "@", name)])  # it refuses a tag beside a digest
+            return ImagePin(name, name.partition("@")[2], [re.sub(r":[^/@]+@", "@", name)])  # it refuses a tag beside a digest
         if "@" in name and (found := self._inspect(name, with_registry(name))):
             return found
         problem = self._pull(name)
@@ -70,7 +70,7 @@ class Images:
             self.preparation.log(f"{name} was not pulled, so the job uses the node's own copy")
         return found
 
-    def _local(self, pin: Pin) -> str:
+    def _local(self, pin: ImagePin) -> str:
         """Return the id of the pinned image, and pull it if necessary."""
         for reference in (pin.id, *pin.digests):
             if found := self._inspect(pin.name, reference):
@@ -86,14 +86,14 @@ class Images:
             f"Push that image, or delete {PIN} in the job's folder and retry the job"
         )
 
-    def _inspect(self, name: str, reference: str) -> Pin | None:
+    def _inspect(self, name: str, reference: str) -> ImagePin | None:
         code, output = self._run("image", "inspect", "--format", "{{.Id}} {{json .RepoDigests}}", reference, quiet=True)
         if code != 0:
             if re.search(r"(?i)no such image|image not known", output):
                 return None
             raise CannotPrepare(f"runtime.image: {self.engine.name} does not work on this node: {_last_words(code, output)}")
         content, digests = output.splitlines()[-1].split(" ", 1)
-        return Pin(name, f"sha256:{content.removeprefix('sha256:')}", digests_of(name, json.loads(digests) or []))
+        return ImagePin(name, f"sha256:{content.removeprefix('sha256:')}", select_digests(name, json.loads(digests) or []))
 
     def _pull(self, reference: str, *target: str) -> CannotPrepare | None:
         """Return the error, if any. ``target``: Apptainer's file."""
@@ -104,11 +104,11 @@ class Images:
         if code == 0:
             return None
         words = _last_words(code, output)
-        if is_missing(words):
+        if is_image_missing(words):
             return UnusableJob(f"runtime.image: cannot pull {reference}: {words}. Check the name, and that the nodes are logged in")
         return CannotPrepare(f"runtime.image: cannot pull {reference}: {words}")
 
-    def _file(self, pin: Pin) -> str:
+    def _file(self, pin: ImagePin) -> str:
         if pin.name.startswith("/"):
             if _file_id(pin.name) != pin.id:
                 raise UnusableJob(
@@ -135,10 +135,10 @@ def _last_words(code: int, output: str) -> str:
     return output.strip().rpartition("\n")[2][-1000:] or f"exit code {code}"
 
 
-def _stored(storage_url: str) -> Pin | None:
+def _read_pin(storage_url: str) -> ImagePin | None:
     try:
         with contextlib.suppress(FileNotFoundError):
-            return Pin(**json.loads(read_small(open_folder(storage_url), PIN)))
+            return ImagePin(**json.loads(read_small_file(open_folder(storage_url), PIN)))
     except (TypeError, ValueError) as error:
         raise UnusableJob(f"cannot read {storage_url}/{PIN}: {error}; delete it to choose the image again") from error
     return None

@@ -5,19 +5,19 @@ from __future__ import annotations
 import gzip
 import json
 
-Listing = dict[str, tuple[int, str]]  # bytes and version, by relative path
+InputListing = dict[str, tuple[int, str]]  # bytes and version, by relative path
 
 
-def encode(listing: Listing) -> bytes:
+def encode_listing(listing: InputListing) -> bytes:
     """Equal listings give equal bytes."""
     return gzip.compress(json.dumps(listing, sort_keys=True).encode(), compresslevel=1, mtime=0)
 
 
-def decode(data: bytes) -> Listing:
+def decode_listing(data: bytes) -> InputListing:
     return {path: (size, version) for path, (size, version) in json.loads(gzip.decompress(data)).items()}
 
 
-def difference(before: Listing, now: Listing) -> str | None:
+def describe_difference(before: InputListing, now: InputListing) -> str | None:
     """Name the first file that differs, and count the others. None if the listings are equal."""
     paths = [path for path in before.keys() | now.keys() if before.get(path) != now.get(path)]
     if not paths:

@@ -13,16 +13,16 @@ import fsspec
 import xxhash
 
 from keepstep.client.transfer import upload_manifest
-from keepstep.client.transfer.folder_walk import walk
+from keepstep.client.transfer.folder_walk import walk_files
 from keepstep.state.tree import StateError
 from workers.contract.group_spec import InputSpec
 from workers.files.outputs import read_manifest
 from workers.preparation.context import UnusableJob
-from workers.preparation.input_listing import Listing
-from workers.storage.folders import CHUNK, local_path, open_folder, read_small
+from workers.preparation.input_listing import InputListing
+from workers.storage.folders import CHUNK, local_path, open_folder, read_small_file
 
-Advance = Callable[[int], None]  # is called with the bytes that have arrived; raises to end the copy
-Task = Callable[[Advance], None]
+ByteCallback = Callable[[int], None]  # is called with the bytes that have arrived; raises to end the copy
+CopyTask = Callable[[ByteCallback], None]
 VERSIONS = ("md5Hash", "crc32c", "ETag", "etag", "blob_id", "mtime", "LastModified", "last_modified")  # those of the content first
 S3 = ("s3://", "s3a://")
 S3_RANGES = 16  # at a time, over all files; s3fs holds each in memory, 50 MiB
@@ -34,27 +34,27 @@ S3_OPTIONS = {
 }
 
 
-class Source(Protocol):
+class InputSource(Protocol):
     in_place: Path | None  # the folder or file that ranks read directly; None: it is copied
 
-    def listing(self) -> Listing:
+    def listing(self) -> InputListing:
         """Return its files as they are now; none if it does not exist."""
 
-    def tasks(self, listing: Listing, into: Path) -> Iterator[Task]:
+    def tasks(self, listing: InputListing, into: Path) -> Iterator[CopyTask]:
         """Yield calls that together fill the files of the listing, which exist and are empty. They may run at the same time."""
 
 
-def source_of(given: InputSpec, env: Mapping[str, str]) -> Source:
+def open_input_source(given: InputSpec, env: Mapping[str, str]) -> InputSource:
     """``env``: the job's variables and secrets."""
     if given.kind == "upload":
-        return _Upload(given.url)
+        return _UploadSource(given.url)
     if given.kind == "output":
-        return _Output(given.url, {})
+        return _OutputSource(given.url, {})
     is_s3 = given.url.startswith(S3)
-    return _Place(given.url, {option: env[name] for option, name in S3_OPTIONS.items() if is_s3 and name in env})
+    return _PathSource(given.url, {option: env[name] for option, name in S3_OPTIONS.items() if is_s3 and name in env})
 
 
-class _Place:
+class _PathSource:
     """A folder or a file, by path or URL."""
 
     def __init__(self, url: str, options: Mapping[str, str]) -> None:
@@ -66,9 +66,9 @@ class _Place:
         filesystem, path = fsspec.url_to_fs(self._url, use_listings_cache=False, **self._options)
         return filesystem, path.rstrip("/")
 
-    def listing(self) -> Listing:
+    def listing(self) -> InputListing:
         if self.in_place is not None:
-            files = walk(self.in_place) if self.in_place.exists() else ()
+            files = walk_files(self.in_place) if self.in_place.exists() else ()
             return {path: (info.st_size, _time(info.st_mtime)) for path, info in files}
         filesystem, top = self._remote
         try:
@@ -81,23 +81,23 @@ class _Place:
             return {top.rpartition("/")[2]: _facts(filesystem.info(top))}
         return {path.removeprefix(f"{top}/"): _facts(info) for path, info in found.items() if path != top}
 
-    def tasks(self, listing: Listing, into: Path) -> Iterator[Task]:
+    def tasks(self, listing: InputListing, into: Path) -> Iterator[CopyTask]:
         self._total = sum(size for size, _ in listing.values())
         largest_first = sorted(listing, key=lambda path: -listing[path][0])
         return (partial(self._get, path, listing[path], into / path) for path in largest_first if listing[path][0])
 
-    def _get(self, path: str, facts: tuple[int, str], target: Path, advance: Advance) -> None:
+    def _get(self, path: str, facts: tuple[int, str], target: Path, advance: ByteCallback) -> None:
         filesystem, top = self._remote
         options = {"max_concurrency": max(1, S3_RANGES * facts[0] // self._total)} if self._url.startswith(S3) else {}
-        filesystem.get_file(top if self._is_file else f"{top}/{path}", str(target), callback=_Progress(advance), **options)
+        filesystem.get_file(top if self._is_file else f"{top}/{path}", str(target), callback=_CopyProgress(advance), **options)
         if (size := target.stat().st_size) != facts[0]:
             raise OSError(f"{size} bytes of {path!r} arrived instead of {facts[0]}")
 
 
-class _Output(_Place):
+class _OutputSource(_PathSource):
     """An output of another job. The manifest beside its folder has the size and the checksum of each file."""
 
-    def listing(self) -> Listing:
+    def listing(self) -> InputListing:
         above, _, name = self._url.rpartition("/")
         try:
             stored = {file.path: (file.bytes, file.xxh3) for file in read_manifest(open_folder(above), name)}
@@ -114,7 +114,7 @@ class _Output(_Place):
                 self._verify(path, self.in_place / path, stored[path][1])
         return stored
 
-    def _get(self, path: str, facts: tuple[int, str], target: Path, advance: Advance) -> None:
+    def _get(self, path: str, facts: tuple[int, str], target: Path, advance: ByteCallback) -> None:
         super()._get(path, facts, target, advance)
         self._verify(path, target, facts[1])
 
@@ -130,7 +130,7 @@ class _Output(_Place):
         return UnusableJob(f"{path!r} in {self._url} differs from what its job stored; restore that folder, or run that job again")
 
 
-class _Upload:
+class _UploadSource:
     """The parts that ``keepstep upload`` has stored."""
 
     in_place: Path | None = None
@@ -138,29 +138,29 @@ class _Upload:
     def __init__(self, url: str) -> None:
         self._folder, self._id = open_folder(url), url.rpartition("/")[2]
 
-    def _manifest(self) -> upload_manifest.Manifest:
-        data = read_small(self._folder, upload_manifest.MANIFEST, upload_manifest.MAX_MANIFEST)
-        if not upload_manifest.belongs_to(self._id, data):
+    def _manifest(self) -> upload_manifest.UploadManifest:
+        data = read_small_file(self._folder, upload_manifest.MANIFEST, upload_manifest.MAX_MANIFEST)
+        if not upload_manifest.matches_upload_id(self._id, data):
             raise self._damaged("its list of files")
-        return upload_manifest.Manifest.parse(data)
+        return upload_manifest.UploadManifest.parse(data)
 
-    def listing(self) -> Listing:
+    def listing(self) -> InputListing:
         try:
             return {path: (size, self._id) for path, size in self._manifest().files.items()}
         except FileNotFoundError:
             return {}
 
-    def tasks(self, listing: Listing, into: Path) -> Iterator[Task]:
+    def tasks(self, listing: InputListing, into: Path) -> Iterator[CopyTask]:
         manifest = self._manifest()
-        for part, spans in zip(manifest.parts, upload_manifest.cut(manifest.files, manifest.part_bytes), strict=True):
+        for part, spans in zip(manifest.parts, upload_manifest.split_into_parts(manifest.files, manifest.part_bytes), strict=True):
             yield partial(self._get, part, spans, into)
 
-    def _get(self, part: str, spans: list[upload_manifest.Span], into: Path, advance: Advance) -> None:
+    def _get(self, part: str, spans: list[upload_manifest.FileSpan], into: Path, advance: ByteCallback) -> None:
         try:
             data = b"".join(self._folder.child(upload_manifest.PARTS).read(part))
         except FileNotFoundError:
             data = b""
-        if upload_manifest.checksum(data) != part:
+        if upload_manifest.part_checksum(data) != part:
             raise self._damaged(repr(spans[0][0]))
         rest = memoryview(data)
         for path, offset, length in spans:
@@ -174,8 +174,8 @@ class _Upload:
         return UnusableJob(f"upload {self._id} is damaged at {what}; run `keepstep upload --delete {self._id}`, and upload it again")
 
 
-class _Progress(fsspec.Callback):  # type: ignore[misc]
-    def __init__(self, advance: Advance) -> None:
+class _CopyProgress(fsspec.Callback):  # type: ignore[misc]
+    def __init__(self, advance: ByteCallback) -> None:
         super().__init__()
         self._advance = advance
 

@@ -24,21 +24,21 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from keepstep.client.transfer.folder_walk import walk
+from keepstep.client.transfer.folder_walk import walk_files
 from keepstep.client.transfer.upload_manifest import check_paths
 from keepstep.common.formatting.units import format_mib_or_gib
 from workers.contract.group_spec import InputSpec
 from workers.preparation.cache import ROOT, set_writable
-from workers.preparation.context import CHECK_S, CannotPrepare, ChangedInput, Preparation, UnusableJob
-from workers.preparation.input_listing import Listing, decode, difference, encode
+from workers.preparation.context import CHECK_S, CannotPrepare, ChangedInput, PreparationContext, UnusableJob
+from workers.preparation.input_listing import InputListing, decode_listing, describe_difference, encode_listing
 from workers.preparation.input_mounts import list_link_targets
-from workers.preparation.input_sources import Source, Task, source_of
+from workers.preparation.input_sources import CopyTask, InputSource, open_input_source
 from workers.storage.folders import LocalFolder, Untrusted, open_folder
 from workers.system.background import start_thread
-from workers.system.descriptors import path_of
+from workers.system.descriptors import descriptor_path
 from workers.system.private_files import make_private
 from workers.system.processes import LINKS
-from workers.system.unix_users import own
+from workers.system.unix_users import user_folder
 
 T = TypeVar("T")
 FOLDER = "inputs"  # in the job's folder, and in the working directory
@@ -46,7 +46,7 @@ THREADS = 32
 SHOW_S = 5.0  # between reports of progress
 
 
-def prepare_inputs(preparation: Preparation, is_first: bool) -> None:
+def prepare_inputs(preparation: PreparationContext, is_first: bool) -> None:
     """``is_first``: of the nodes. Raises CannotPrepare, and OSError if a disk is full."""
     for given in preparation.spec.inputs:
         try:
@@ -59,13 +59,13 @@ def prepare_inputs(preparation: Preparation, is_first: bool) -> None:
             raise CannotPrepare(f"inputs.{given.name}: cannot get {given.url}: {type(error).__name__}: {error}") from error
 
 
-def _prepare(preparation: Preparation, given: InputSpec, place: Path, is_first: bool) -> None:
+def _prepare(preparation: PreparationContext, given: InputSpec, place: Path, is_first: bool) -> None:
     preparation.begin(f"checking inputs/{given.name}")
-    source = source_of(given, preparation.job_variables)
+    source = open_input_source(given, preparation.job_variables)
     listing = _checked_listing(preparation, given, source)
     if is_first and preparation.spec.first_generation == 0:
         _compare_with_parent(preparation, given, listing)
-    data = source.in_place or _cached(preparation, given, source, listing)
+    data = source.in_place or _ensure_cached(preparation, given, source, listing)
     preparation.log(f"inputs/{given.name} has {len(listing)} files, {format_mib_or_gib(_total(listing))}, in {data.resolve()}")
     runtime = preparation.spec.runtime
     targets = list_link_targets(given.name, data) if source.in_place and runtime and runtime.image else [data]
@@ -75,7 +75,7 @@ def _prepare(preparation: Preparation, given: InputSpec, place: Path, is_first: 
         raise UnusableJob(f"the job's code has its own {FOLDER}/{given.name}; rename the input, or list that in .keepstepignore") from error
 
 
-def _checked_listing(preparation: Preparation, given: InputSpec, source: Source) -> Listing:
+def _checked_listing(preparation: PreparationContext, given: InputSpec, source: InputSource) -> InputListing:
     """Return the files of an input. The first node to get here records them for all nodes and attempts."""
     url = preparation.spec.storage_url
     _wait(preparation, [call := start_thread(source.listing)])
@@ -92,14 +92,14 @@ def _checked_listing(preparation: Preparation, given: InputSpec, source: Source)
             check_paths(listing)
         except ValueError as bad:
             raise UnusableJob(f"{bad}; rename it in {given.url}") from bad
-        open_folder(url).child(FOLDER).create(_record_name(given), encode(listing))
+        open_folder(url).child(FOLDER).create(_record_name(given), encode_listing(listing))
         recorded = _record(url, given)
     _require_same(given, recorded or {}, listing)
     return listing
 
 
-def _require_same(given: InputSpec, recorded: Listing, listing: Listing) -> None:
-    if (changed := difference(recorded, listing)) is not None:
+def _require_same(given: InputSpec, recorded: InputListing, listing: InputListing) -> None:
+    if (changed := describe_difference(recorded, listing)) is not None:
         raise ChangedInput(
             f"{given.url} has changed since the job first started: {changed}. KeepStep does not resume on other data. "
             "Run `keepstep retry` to continue with the data as it is then"
@@ -110,31 +110,31 @@ def _record_name(given: InputSpec) -> str:
     return f"{given.name}.json.gz"
 
 
-def _record(job_url: str, given: InputSpec) -> Listing | None:
+def _record(job_url: str, given: InputSpec) -> InputListing | None:
     try:
-        return decode(b"".join(open_folder(job_url).child(FOLDER).read(_record_name(given))))
+        return decode_listing(b"".join(open_folder(job_url).child(FOLDER).read(_record_name(given))))
     except FileNotFoundError:
         return None
 
 
-def _compare_with_parent(preparation: Preparation, given: InputSpec, listing: Listing) -> None:
+def _compare_with_parent(preparation: PreparationContext, given: InputSpec, listing: InputListing) -> None:
     parent_url = preparation.find_parent_url()
-    if parent_url and (before := _record(parent_url, given)) and (changed := difference(before, listing)):
+    if parent_url and (before := _record(parent_url, given)) and (changed := describe_difference(before, listing)):
         text = f"inputs.{given.name} differs from that of {parent_url.rpartition('/')[2]}: {changed}. This retry uses the new data"
         preparation.log(text)
         preparation.changed_inputs[given.name] = text
 
 
-def _cached(preparation: Preparation, given: InputSpec, source: Source, listing: Listing) -> Path:
+def _ensure_cached(preparation: PreparationContext, given: InputSpec, source: InputSource, listing: InputListing) -> Path:
     """Return the link in LINKS to an intact copy."""
-    key = hashlib.sha256(given.url.encode(errors="replace") + encode(listing)).hexdigest()[:32]
+    key = hashlib.sha256(given.url.encode(errors="replace") + encode_listing(listing)).hexdigest()[:32]
     for number in itertools.count():
         entry = preparation.entry(f"input-{key}-{number}", f"inputs/{given.name}", partial(_copy, preparation, given, source, listing))
         folder = preparation.keep(entry)
         if (folder / "stamp").is_file() and (folder / "files").is_dir() and (folder / "stamp").read_text() == _stamp(folder / "files"):
             break
         preparation.log(f"a program has changed the copy in {folder}, so this job gets another one")
-    make_private(links := own(LINKS))
+    make_private(links := user_folder(LINKS))
     with (links / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         for link in links.iterdir():
@@ -146,10 +146,10 @@ def _cached(preparation: Preparation, given: InputSpec, source: Source, listing:
 
 def _stamp(folder: Path) -> str:
     """Return a hash that changes with every write. File modes do not stop root."""
-    return hashlib.sha256(ascii([(path, info.st_size, info.st_mtime_ns) for path, info in walk(folder)]).encode()).hexdigest()
+    return hashlib.sha256(ascii([(path, info.st_size, info.st_mtime_ns) for path, info in walk_files(folder)]).encode()).hexdigest()
 
 
-def _copy(preparation: Preparation, given: InputSpec, source: Source, listing: Listing, folder: Path) -> None:
+def _copy(preparation: PreparationContext, given: InputSpec, source: InputSource, listing: InputListing, folder: Path) -> None:
     check_paths(listing)  # the record proves nothing, because others can write it
     total = _total(listing)
     preparation.cache.evict(total)
@@ -173,7 +173,7 @@ def _copy(preparation: Preparation, given: InputSpec, source: Source, listing: L
     (folder / "stamp").write_text(_stamp(files))
 
 
-def _run(preparation: Preparation, tasks: Iterator[Task], doing: str, total: int) -> None:
+def _run(preparation: PreparationContext, tasks: Iterator[CopyTask], doing: str, total: int) -> None:
     """Run the tasks in parallel, and show their progress. The first error ends all of them."""
     lock, ended, done, shown_at = threading.Lock(), threading.Event(), [0] * THREADS, -SHOW_S
 
@@ -205,7 +205,7 @@ def _run(preparation: Preparation, tasks: Iterator[Task], doing: str, total: int
 
 
 def _wait(
-    preparation: Preparation, calls: Sequence[futures.Future[T]], waiting: Callable[[], None] = lambda: None
+    preparation: PreparationContext, calls: Sequence[futures.Future[T]], waiting: Callable[[], None] = lambda: None
 ) -> set[futures.Future[T]]:
     """Return the finished calls, once all have finished or one has failed. Raises like ``check``, even if storage hangs."""
     while True:
@@ -223,7 +223,7 @@ def _link(link: Path, target: Path, *alternatives: Path) -> None:
     folder = LocalFolder(link.parent)
     folder.make()
     with folder.entered() as handle:
-        entry = path_of(handle) / link.name
+        entry = descriptor_path(handle) / link.name
         with contextlib.suppress(FileExistsError):
             entry.symlink_to(target)
         if not entry.is_symlink():
@@ -234,5 +234,5 @@ def _link(link: Path, target: Path, *alternatives: Path) -> None:
             new.replace(entry)
 
 
-def _total(listing: Listing) -> int:
+def _total(listing: InputListing) -> int:
     return sum(size for size, _ in listing.values())

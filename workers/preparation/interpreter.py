@@ -15,15 +15,27 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion, Version
 
-from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
-from workers.preparation.uv import Uv, end_search_at
+from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
+from workers.preparation.uv import UvRunner, end_search_at
 
 OLDEST = (3, 10)
 # A runtime keeps the installed versions of these modules if it can. In a conflict, the first ones win.
 FRAMEWORK_MODULES = (
-    "torch", "tensorflow", "jaxlib", "jax", "torchvision", "torchaudio", "numpy", "keras", "tf_keras", "deepspeed", "transformers",
-    "accelerate", "lightning", "pytorch_lightning",
-)  # fmt: skip
+    "torch",
+    "tensorflow",
+    "jaxlib",
+    "jax",
+    "torchvision",
+    "torchaudio",
+    "numpy",
+    "keras",
+    "tf_keras",
+    "deepspeed",
+    "transformers",
+    "accelerate",
+    "lightning",
+    "pytorch_lightning",
+)
 FIND_PACKAGES = f"""
 import os, sys
 sites, frameworks = [p for p in sys.path if p.endswith("-packages") and os.path.isdir(p)], []
@@ -38,7 +50,7 @@ print(repr([list(sys.version_info[:3]), sites, frameworks]).replace("'", '"'))
 
 
 @dataclass(frozen=True)
-class Interpreter:
+class BaseInterpreter:
     """``sites``: its folders of packages, in the order of its path. ``frameworks``: the FRAMEWORK_MODULES that it can import."""
 
     path: str
@@ -102,7 +114,7 @@ def _is_python_script(file: Path, folder: Path) -> bool:
     return head.startswith(b"#!") and os.fsencode(folder / "python") in b"\n".join(head.split(b"\n")[:2])
 
 
-def find_interpreter(preparation: Preparation, uv: Uv, version: str | None) -> Interpreter:
+def find_interpreter(preparation: PreparationContext, uv: UvRunner, version: str | None) -> BaseInterpreter:
     """Return the one of ``runtime.venv``, else the node's own if it has ``version``, else another. Raises CannotPrepare."""
     runtime = preparation.spec.runtime
     assert runtime is not None
@@ -114,10 +126,10 @@ def find_interpreter(preparation: Preparation, uv: Uv, version: str | None) -> I
     if runtime.inherits:
         whose = "the node has" if runtime.venv is None else "runtime.venv has"
         raise UnusableJob(f"runtime.python: the job needs {version}, but {whose} {found.minor}, so it cannot inherit those packages")
-    return _describe(preparation, _another(preparation, uv, version))
+    return _describe(preparation, _find_other_python(preparation, uv, version))
 
 
-def _another(preparation: Preparation, uv: Uv, version: str) -> str:
+def _find_other_python(preparation: PreparationContext, uv: UvRunner, version: str) -> str:
     """Find a Python on the node, or let uv download one."""
     env = {**preparation.env, **uv.variables}
     code, output = preparation.run(
@@ -136,17 +148,17 @@ def _another(preparation: Preparation, uv: Uv, version: str) -> str:
     return str(min(folder.glob("*/bin/python3")).resolve())
 
 
-def _describe(preparation: Preparation, path: str) -> Interpreter:
+def _describe(preparation: PreparationContext, path: str) -> BaseInterpreter:
     code, output = preparation.run([path, "-E", "-c", _DESCRIBE], preparation.tmp, preparation.env, quiet=True)
     if code != 0:
         raise CannotPrepare(f"runtime: {path} does not start: {output.strip()[-500:]}")
     version, sites, frameworks = json.loads(output.splitlines()[-1])
     if tuple(version) < OLDEST:
         raise UnusableJob(f"runtime: {path} is Python {version[0]}.{version[1]}, but KeepStep needs 3.10 or newer")
-    return Interpreter(path, tuple(version), tuple(sites), tuple(frameworks))
+    return BaseInterpreter(path, tuple(version), tuple(sites), tuple(frameworks))
 
 
-def write_stand_ins(base: Interpreter, packages: dict[str, Distribution], folder: Path) -> None:
+def write_stand_ins(base: BaseInterpreter, packages: dict[str, Distribution], folder: Path) -> None:
     """Write a wheel with only the metadata of each package. uv cannot see installed packages, but it can choose these.
 
     It may also install one to build a source package. So each leads to the real packages and programs of ``base``."""

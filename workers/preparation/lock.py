@@ -19,18 +19,18 @@ import tomli_w
 
 NAME = "pylock.toml"
 SHORTEST_SECRET = 8  # characters; a shorter value may be in a URL by chance
-Package = dict[str, Any]
+LockedPackage = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Lock:
+class PackageLock:
     """``python``: such as "3.12". ``inherited``: versions of the packages that the interpreter must already have, by name.
 
     ``sources``: the paths of the job's code that the environment is made from. ``sources_sha256``: of their content.
     ``indexes``: URLs whose logins the installation needs. In all URLs, ``${NAME}`` stands for a secret."""
 
     python: str
-    packages: list[Package]
+    packages: list[LockedPackage]
     inherited: dict[str, str] = field(default_factory=dict)
     sources: list[str] = field(default_factory=list)
     sources_sha256: str = ""
@@ -38,7 +38,7 @@ class Lock:
     warnings: list[str] = field(default_factory=list)
 
     @classmethod
-    def parse(cls, text: str) -> Lock:
+    def parse(cls, text: str) -> PackageLock:
         """Raises ValueError."""
         try:
             whole = tomllib.loads(text)
@@ -57,7 +57,7 @@ class Lock:
         return tomli_w.dumps({"lock-version": "1.0", "created-by": "keepstep", "packages": self.packages, "tool": {"keepstep": ours}})
 
 
-def from_uv(text: str, python: str, available: Mapping[str, str], code: str) -> Lock:
+def parse_uv_lock(text: str, python: str, available: Mapping[str, str], code: str) -> PackageLock:
     """Convert uv's result. ``available``: versions of the packages that can be inherited. ``code``: the folder in which uv ran."""
     packages, inherited = [], {}
     for package in tomllib.loads(text).get("packages", []):
@@ -72,15 +72,15 @@ def from_uv(text: str, python: str, available: Mapping[str, str], code: str) -> 
             inherited[package["name"]] = package["version"]
         else:
             packages.append(package)
-    return Lock(python, packages, inherited)
+    return PackageLock(python, packages, inherited)
 
 
-def _files(package: Package) -> Iterator[dict[str, Any]]:
+def _files(package: LockedPackage) -> Iterator[dict[str, Any]]:
     yield from package.get("wheels", ())
     yield from (package[kind] for kind in ("sdist", "archive", "directory", "vcs") if kind in package)
 
 
-def keep_allowed_files(found: Lock, hashes: Mapping[str, set[str]]) -> str | None:
+def keep_allowed_files(found: PackageLock, hashes: Mapping[str, set[str]]) -> str | None:
     """Remove the files that lack one of their package's ``hashes``. Return the name of a package that has no file left, if any."""
     for package in (package for package in found.packages if package["name"] in hashes and not package.keys() & {"directory", "vcs"}):
         allowed = [file for file in _files(package) if file.get("hashes", {}).get("sha256") in hashes[package["name"]]]
@@ -93,7 +93,7 @@ def keep_allowed_files(found: Lock, hashes: Mapping[str, set[str]]) -> str | Non
     return None
 
 
-def without_secrets(found: Lock, secrets: Mapping[str, str]) -> Lock:
+def without_secrets(found: PackageLock, secrets: Mapping[str, str]) -> PackageLock:
     """Return the lock with ``${NAME}`` in place of each secret in a URL."""
 
     def hide(url: str) -> str:
@@ -105,12 +105,12 @@ def without_secrets(found: Lock, secrets: Mapping[str, str]) -> Lock:
     return _with_urls(found, hide)
 
 
-def with_secrets(found: Lock, secrets: Mapping[str, str]) -> Lock:
+def with_secrets(found: PackageLock, secrets: Mapping[str, str]) -> PackageLock:
     """Undo ``without_secrets``. Never store the result."""
     return _with_urls(found, lambda url: re.sub(r"\$\{(\w+)\}", lambda name: secrets.get(name[1], name[0]), url))
 
 
-def _with_urls(found: Lock, change: Callable[[str], str]) -> Lock:
+def _with_urls(found: PackageLock, change: Callable[[str], str]) -> PackageLock:
     packages = copy.deepcopy(found.packages)
     for package in packages:
         for table, key in ((package, "index"), *((file, "url") for file in _files(package))):
@@ -119,12 +119,12 @@ def _with_urls(found: Lock, change: Callable[[str], str]) -> Lock:
     return replace(found, packages=packages, indexes=[*map(change, found.indexes)])
 
 
-def outside_folders(found: Lock) -> list[str]:
+def list_external_packages(found: PackageLock) -> list[str]:
     """Return the packages that are built from a folder outside of the job's code. No hash tells whether it has changed."""
     return [package["name"] for package in found.packages if package.get("directory", {}).get("path", "").startswith(("/", ".."))]
 
 
-def sources(packages: Sequence[Package], setup: Sequence[str]) -> list[str]:
+def list_source_paths(packages: Sequence[LockedPackage], setup: Sequence[str]) -> list[str]:
     """Return the paths in the job's code that the packages name, and all words of ``setup`` that may be such paths."""
     words = [file["path"] for package in packages for file in _files(package) if "path" in file]
     for argument in setup:
@@ -136,7 +136,7 @@ def sources(packages: Sequence[Package], setup: Sequence[str]) -> list[str]:
     return sorted(path for path in paths if not path.startswith(("/", "..")))
 
 
-def preferences(versions: Mapping[str, str], earlier: Lock | None) -> str:
+def format_preferences(versions: Mapping[str, str], earlier: PackageLock | None) -> str:
     """Return a lock for uv to find as its output. It keeps these versions where it can, first those of ``earlier``."""
     versions = {**versions, **(earlier.inherited if earlier else {})}
     packages = {name: {"name": name, "version": version} for name, version in versions.items()}

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import errno
 
-from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
-from workers.preparation.runtime import NODE_RUNTIME, Runtime
+from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
+from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
 
 
-def prepare_node(preparation: Preparation, is_first: bool) -> Runtime:
+def prepare_node(preparation: PreparationContext, is_first: bool) -> PreparedRuntime:
     """Do all long work, and return the runtime of the ranks. ``is_first``: of the nodes. Raises CannotPrepare, OSError, errors of storage.
 
     Calling it again after a failure repeats only what is missing."""
@@ -23,14 +23,14 @@ def prepare_node(preparation: Preparation, is_first: bool) -> Runtime:
             raise
 
 
-def _inputs(preparation: Preparation, is_first: bool) -> None:
+def _inputs(preparation: PreparationContext, is_first: bool) -> None:
     if preparation.spec.inputs:
         from workers.preparation.inputs import prepare_inputs
 
         prepare_inputs(preparation, is_first)
 
 
-def _runtime(preparation: Preparation, is_first: bool) -> Runtime:
+def _runtime(preparation: PreparationContext, is_first: bool) -> PreparedRuntime:
     if (wanted := preparation.spec.runtime) is None:
         return NODE_RUNTIME
     from workers.preparation.environment import prepare_runtime  # most jobs need none of its imports

@@ -14,14 +14,14 @@ from packaging.utils import canonicalize_name
 
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation.context import UnusableJob
-from workers.preparation.interpreter import Interpreter
-from workers.preparation.uv import Uv
+from workers.preparation.interpreter import BaseInterpreter
+from workers.preparation.uv import UvRunner
 
 _PYPI = "https://pypi.org/simple"
 
 
 @dataclass
-class Wanted:
+class JobRequirements:
     """``lines``: for uv. ``names``: of the packages. ``hashes``: the SHA-256 that the user allows, by name. ``indexes``: URLs with a
     login in a variable. ``env``: more variables for uv."""
 
@@ -41,9 +41,9 @@ class Wanted:
             self.indexes.append(index[1])
 
 
-def wanted_by(runtime: RuntimeSpec, uv: Uv, interpreter: Interpreter, code: Path) -> Wanted:
+def collect_requirements(runtime: RuntimeSpec, uv: UvRunner, interpreter: BaseInterpreter, code: Path) -> JobRequirements:
     """``code``: a copy of the job's code. Raises CannotPrepare."""
-    wanted = Wanted([*runtime.packages, *([] if runtime.project is None else _export(uv, code, runtime.project))])
+    wanted = JobRequirements([*runtime.packages, *([] if runtime.project is None else _export(uv, code, runtime.project))])
     for line in wanted.lines:
         wanted.note(line)
     if runtime.project is not None:
@@ -58,7 +58,7 @@ def wanted_by(runtime: RuntimeSpec, uv: Uv, interpreter: Interpreter, code: Path
     return wanted
 
 
-def _note_file(wanted: Wanted, file: Path, seen: set[Path]) -> None:
+def _note_file(wanted: JobRequirements, file: Path, seen: set[Path]) -> None:
     if file.is_file() and file.resolve() not in seen:
         seen.add(file.resolve())
         for line in re.sub(r"\\\r?\n", " ", file.read_text(errors="replace")).splitlines():
@@ -67,7 +67,7 @@ def _note_file(wanted: Wanted, file: Path, seen: set[Path]) -> None:
             wanted.note(line.partition(" #")[0])
 
 
-def _export(uv: Uv, code: Path, project: str) -> list[str]:
+def _export(uv: UvRunner, code: Path, project: str) -> list[str]:
     """Return the project's lock as requirements. They go through the node's indexes, which may be mirrors of the ones in uv.lock."""
     for name in ("pyproject.toml", "uv.lock"):
         if not (code / project / name).is_file():
@@ -79,7 +79,7 @@ def _export(uv: Uv, code: Path, project: str) -> list[str]:
     return [re.sub(r"^(-e )?\.", rf"\1./{project}/.", line) for line in (code / ".keepstep.txt").read_text().splitlines()]
 
 
-def _add_project(wanted: Wanted, project: Path, interpreter: Interpreter) -> None:
+def _add_project(wanted: JobRequirements, project: Path, interpreter: BaseInterpreter) -> None:
     locked = tomllib.loads((project / "uv.lock").read_text())
     if ".".join(map(str, interpreter.version)) not in SpecifierSet(needed := locked.get("requires-python", "")):
         raise UnusableJob(f"runtime.python: the project needs Python {needed}, not {interpreter.minor}; set runtime.python")

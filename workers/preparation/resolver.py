@@ -19,12 +19,12 @@ from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.frameworks.versions import TESTED
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import bundle, conflicts, lock
-from workers.preparation.context import Preparation, UnusableJob
-from workers.preparation.interpreter import Interpreter, find_interpreter, write_stand_ins
-from workers.preparation.lock import Lock
-from workers.preparation.requirements import Wanted, wanted_by
-from workers.preparation.uv import Uv, end_search_at
-from workers.storage.folders import open_folder, read_small
+from workers.preparation.context import PreparationContext, UnusableJob
+from workers.preparation.interpreter import BaseInterpreter, find_interpreter, write_stand_ins
+from workers.preparation.lock import PackageLock
+from workers.preparation.requirements import JobRequirements, collect_requirements
+from workers.preparation.uv import UvRunner, end_search_at
+from workers.storage.folders import open_folder, read_small_file
 
 LARGEST_LOCK = 32 << 20
 FIRST_NODE_S = 120.0  # the others wait this long for its lock, so that a thousand nodes do not ask the index at once
@@ -34,15 +34,15 @@ STAND_INS, EXCLUDED = "installed", "excluded.txt"  # beside the copy of the code
 OF_KEEPSTEP = ("numpy>=1.23", "xxhash>=3")  # what a rank imports; it gets the node's own KeepStep
 
 
-def lock_of_job(
-    preparation: Preparation, uv: Uv, runtime: RuntimeSpec, is_first: bool, of_image: Interpreter | None
-) -> tuple[Lock, Interpreter]:
+def resolve_job_lock(
+    preparation: PreparationContext, uv: UvRunner, runtime: RuntimeSpec, is_first: bool, of_image: BaseInterpreter | None
+) -> tuple[PackageLock, BaseInterpreter]:
     """Return the job's lock and this node's interpreter for it. ``is_first``: of the nodes. Raises CannotPrepare, errors of storage."""
     url, interpreter = preparation.spec.storage_url, of_image
-    if (found := _stored(url) or (None if is_first else _wait_for_lock(preparation))) is None:
+    if (found := _read_lock(url) or (None if is_first else _wait_for_lock(preparation))) is None:
         interpreter = of_image or find_interpreter(preparation, uv, runtime.python)
-        open_folder(url).create(lock.NAME, _recent_or_new(preparation, uv, runtime, interpreter).text.encode())
-        found = _stored(url)
+        open_folder(url).create(lock.NAME, _reuse_or_resolve(preparation, uv, runtime, interpreter).text.encode())
+        found = _read_lock(url)
         assert found is not None
     if of_image is not None and of_image.minor != found.python:
         raise UnusableJob(f"runtime.image: it has Python {of_image.minor}, but the job's packages are for {found.python}; retry the job")
@@ -51,27 +51,27 @@ def lock_of_job(
     return found, interpreter
 
 
-def _stored(storage_url: str) -> Lock | None:
+def _read_lock(storage_url: str) -> PackageLock | None:
     try:
-        return Lock.parse(read_small(open_folder(storage_url), lock.NAME, LARGEST_LOCK).decode())
+        return PackageLock.parse(read_small_file(open_folder(storage_url), lock.NAME, LARGEST_LOCK).decode())
     except FileNotFoundError:
         return None
     except ValueError as error:
         raise UnusableJob(f"cannot read {storage_url}/{lock.NAME}: {error}; delete it to choose the versions again") from error
 
 
-def _wait_for_lock(preparation: Preparation) -> Lock | None:
+def _wait_for_lock(preparation: PreparationContext) -> PackageLock | None:
     began = time.monotonic()
-    while (found := _stored(preparation.spec.storage_url)) is None and (waited := time.monotonic() - began) < FIRST_NODE_S:
+    while (found := _read_lock(preparation.spec.storage_url)) is None and (waited := time.monotonic() - began) < FIRST_NODE_S:
         preparation.check()
         time.sleep(min(POLL_S + waited / 20, LONGEST_POLL_S))
     return found
 
 
-def _recent_or_new(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, interpreter: Interpreter) -> Lock:
+def _reuse_or_resolve(preparation: PreparationContext, uv: UvRunner, runtime: RuntimeSpec, interpreter: BaseInterpreter) -> PackageLock:
     spec = preparation.spec
     parent_url = preparation.find_parent_url()
-    earlier = None if parent_url is None else _stored(parent_url)
+    earlier = None if parent_url is None else _read_lock(parent_url)
     if spec.parent_url is not None and earlier is None:
         preparation.log("the job that this one retries has no lock, so the versions are chosen again")
     asked = (runtime, spec.framework, spec.bundle_url if runtime.reads_code else None, uv.secrets, sorted(uv.variables.items()), earlier)
@@ -84,15 +84,22 @@ def _recent_or_new(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, inter
 
     name = f"lock-{hashlib.sha256(repr((asked, given)).encode()).hexdigest()[:32]}"
     with contextlib.closing(preparation.entry(name, "the versions of its packages", make)) as entry:
-        return Lock.parse((entry.path / lock.NAME).read_text())
+        return PackageLock.parse((entry.path / lock.NAME).read_text())
 
 
-def _resolve(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, interpreter: Interpreter, earlier: Lock | None, scratch: Path) -> Lock:
+def _resolve(
+    preparation: PreparationContext,
+    uv: UvRunner,
+    runtime: RuntimeSpec,
+    interpreter: BaseInterpreter,
+    earlier: PackageLock | None,
+    scratch: Path,
+) -> PackageLock:
     spec, code = preparation.spec, scratch / "code"
     code.mkdir()
     end_search_at(scratch)
-    bundle.unpack(spec.bundle_url if runtime.reads_code else None, code)
-    wanted = wanted_by(runtime, uv, interpreter, code)
+    bundle.unpack_bundle(spec.bundle_url if runtime.reads_code else None, code)
+    wanted = collect_requirements(runtime, uv, interpreter, code)
     installed = interpreter.packages() if runtime.inherits else {}
     frameworks: list[str] = [canonicalize_name(module) for module in interpreter.frameworks if runtime.inherits]
     wanted.lines += _missing_frameworks(spec.framework, wanted.names, frameworks)
@@ -114,8 +121,14 @@ def _resolve(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, interpreter
     warnings += conflicts.describe_broken(found, installed)
     if name := lock.keep_allowed_files(found, wanted.hashes):
         raise UnusableJob(f"runtime: the index has no file of {name} with a hash that your requirements allow; check where it comes from")
-    sources = sorted({str(path.relative_to(code)) for word in lock.sources(found.packages, runtime.setup) for path in _named(code, word)})
-    found = replace(found, sources=sources, sources_sha256=bundle.digest(spec.bundle_url, sources))
+    sources = sorted(
+        {
+            str(path.relative_to(code))
+            for word in lock.list_source_paths(found.packages, runtime.setup)
+            for path in _find_named_paths(code, word)
+        }
+    )
+    found = replace(found, sources=sources, sources_sha256=bundle.hash_bundle_paths(spec.bundle_url, sources))
     return lock.without_secrets(replace(found, indexes=wanted.indexes, warnings=warnings), uv.secrets)
 
 
@@ -129,7 +142,9 @@ def _missing_frameworks(framework: str, asked: set[str], importable: list[str]) 
     return missing
 
 
-def _keep_installed(names: list[str], resolve: Callable[[list[str]], Lock], log: Callable[[str], None]) -> tuple[Lock, list[str]]:
+def _keep_installed(
+    names: list[str], resolve: Callable[[list[str]], PackageLock], log: Callable[[str], None]
+) -> tuple[PackageLock, list[str]]:
     """Return a lock that replaces only those of ``names`` that the job's requirements rule out, and the names that it keeps.
 
     ``resolve`` gets the ones to keep."""
@@ -147,7 +162,7 @@ def _keep_installed(names: list[str], resolve: Callable[[list[str]], Lock], log:
     return found, kept
 
 
-def _find_held_back(found: Lock, wanted: Wanted, resolve: Callable[[list[str]], Lock]) -> list[str]:
+def _find_held_back(found: PackageLock, wanted: JobRequirements, resolve: Callable[[list[str]], PackageLock]) -> list[str]:
     asked = wanted.names & {package["name"] for package in found.packages}
     if asked:
         with contextlib.suppress(UnusableJob):
@@ -155,7 +170,9 @@ def _find_held_back(found: Lock, wanted: Wanted, resolve: Callable[[list[str]], 
     return []
 
 
-def _fit_leftovers(uv: Uv, found: Lock, interpreter: Interpreter, installed: dict[str, Distribution], code: Path) -> list[str]:
+def _fit_leftovers(
+    uv: UvRunner, found: PackageLock, interpreter: BaseInterpreter, installed: dict[str, Distribution], code: Path
+) -> list[str]:
     """Return more requirements, so that the job's version of a package does not break on the dependencies of the inherited one."""
     replacements = []
     leftovers = {}
@@ -174,22 +191,28 @@ def _fit_leftovers(uv: Uv, found: Lock, interpreter: Interpreter, installed: dic
 
 
 def _compile(
-    uv: Uv, wanted: Wanted, interpreter: Interpreter, available: dict[str, str], earlier: Lock | None, code: Path, kept: list[str]
-) -> Lock:
+    uv: UvRunner,
+    wanted: JobRequirements,
+    interpreter: BaseInterpreter,
+    available: dict[str, str],
+    earlier: PackageLock | None,
+    code: Path,
+    kept: list[str],
+) -> PackageLock:
     """``available``: the versions of the installed packages. Those in ``kept`` must stay, and the others are preferred."""
     tested = {name.replace("_", "-"): f"{version}.0" for name, version in TESTED.items()}
     stand_ins, excluded = code.parent / STAND_INS, code.parent / EXCLUDED
     (code / ".keepstep.kept").write_text("".join(f"{name}=={available[name]}\n" for name in kept))
     (code / "uv.toml").write_text("")  # the job's own would count only if its code happens to be unpacked
     (code / ".keepstep.in").write_text("\n".join([*wanted.lines, *OF_KEEPSTEP, "-c .keepstep.kept"]))
-    (code / lock.NAME).write_text(lock.preferences(tested | available, earlier and lock.with_secrets(earlier, uv.secrets)))
+    (code / lock.NAME).write_text(lock.format_preferences(tested | available, earlier and lock.with_secrets(earlier, uv.secrets)))
     env = wanted.env | {"UV_FIND_LINKS": ",".join(filter(None, (stand_ins.as_uri(), uv.variables.get("UV_FIND_LINKS"))))}
     options = ("--quiet", "--python", interpreter.path, "--excludes", excluded, "--output-file", lock.NAME)
     uv.run("pip", "compile", ".keepstep.in", *options, cwd=code, what="runtime: cannot choose the packages", env=env)
-    return lock.from_uv((code / lock.NAME).read_text(), interpreter.minor, available, str(code))
+    return lock.parse_uv_lock((code / lock.NAME).read_text(), interpreter.minor, available, str(code))
 
 
-def _named(code: Path, word: str) -> list[Path]:
+def _find_named_paths(code: Path, word: str) -> list[Path]:
     """Return the files and folders that a word of a command names, also as a pattern."""
     with contextlib.suppress(OSError, ValueError):  # too long, or no valid pattern
         return [code / word] if (code / word).exists() else [*code.glob(word)]

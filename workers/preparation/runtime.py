@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
-from keepstep.launcher.container import Container
+from keepstep.launcher.container import ContainerCommand
 
 
 @dataclass(frozen=True)
-class Runtime:
+class PreparedRuntime:
     """``python``: an absolute path; it must be able to import ``keepstep``. ``env``: added to the node's variables, below the job's own.
 
     ``prefix``: a command that runs the rest of the line. It must pass on open files, and show the node's paths and process ids.
@@ -25,7 +25,7 @@ class Runtime:
     env: Mapping[str, str] = field(default_factory=dict)
     image_env: Mapping[str, str] | None = None
     hidden: Mapping[str, str] = field(default_factory=dict)
-    container: Container | None = field(default=None, repr=False)
+    container: ContainerCommand | None = field(default=None, repr=False)
 
     def variables_inside(self, given: Mapping[str, str]) -> dict[str, str]:
         """Return the variables that a command sees if we start it with ``given``."""
@@ -45,4 +45,4 @@ class Runtime:
         return blake2b(repr((prefix, self.python, sorted(self.env.items()))).encode(), digest_size=6).hexdigest()
 
 
-NODE_RUNTIME = Runtime()  # the node's own Python
+NODE_RUNTIME = PreparedRuntime()  # the node's own Python

@@ -14,7 +14,7 @@ from uv import find_uv_bin
 
 from keepstep.launcher.container import NOT_STARTED
 from workers.preparation import lock
-from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
+from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
 
 SHOWN = 1500  # characters of the output in an error
 # pip's setting -> uv's variable, what separates its values there, and other variables that mean the same.
@@ -74,10 +74,10 @@ def end_search_at(folder: Path) -> None:
     (folder / "pyproject.toml").write_text('[project]\nname = "none"\nversion = "0"\n')
 
 
-class Uv:
+class UvRunner:
     """``variables``: those that decide which packages it finds. ``prefix``: runs it in a container. ``cache``: name of its own."""
 
-    def __init__(self, preparation: Preparation, prefix: tuple[str, ...] = (), cache: str = "uv") -> None:
+    def __init__(self, preparation: PreparationContext, prefix: tuple[str, ...] = (), cache: str = "uv") -> None:
         self._preparation, self.prefix, self._cache, self.program = preparation, prefix, cache, find_uv_bin()
         self.secrets = dict(sorted(preparation.secrets.items()))
         self.variables = index_variables(preparation.env, preparation.job_variables)
@@ -91,11 +91,11 @@ class Uv:
         """Run uv. Raises like ``call``."""
         self.call([self.program, *map(str, arguments), *(self.pip_options if arguments[0] == "pip" else ())], cwd, what, env or {})
 
-    def install(self, locked: lock.Lock, options: list[str], code: Path, env: dict[str, str]) -> None:
+    def install(self, locked: lock.PackageLock, options: list[str], code: Path, env: dict[str, str]) -> None:
         """Install exactly the packages of a lock, where ``options`` say. ``code``: has its sources. Raises like ``call``."""
         locked = lock.with_secrets(locked, self.secrets)
         options = [*options, "--no-deps", "--preview-features", "pylock"]
-        options += [f"--refresh-package={name}" for name in lock.outside_folders(locked)]
+        options += [f"--refresh-package={name}" for name in lock.list_external_packages(locked)]
         if locked.indexes:  # uv takes the logins from them
             env = env | {"UV_EXTRA_INDEX_URL": " ".join([*locked.indexes, *self.variables.get("UV_EXTRA_INDEX_URL", "").split()])}
         file = code / "pylock.keepstep.toml"
@@ -117,10 +117,10 @@ class Uv:
             return
         if _DISK_FULL.search(output):
             raise preparation.disk_full()
-        raise failure(what, code, output)
+        raise classify_failure(what, code, output)
 
 
-def failure(what: str, code: int, output: str) -> CannotPrepare:
+def classify_failure(what: str, code: int, output: str) -> CannotPrepare:
     """Return the error for a program that ended with ``code``, in its own words."""
     if code < 0 or code == 128 + signal.SIGKILL:  # a shell reports the latter for its child
         return CannotPrepare(f"{what}: the process was killed by signal {abs(code) % 128}")

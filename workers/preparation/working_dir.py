@@ -12,15 +12,15 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from workers.files.script_files import UNPACKED
-from workers.files.tree import locate, walk
-from workers.preparation.bundle import unpack
+from workers.files.tree import locate_file, walk_files
+from workers.preparation.bundle import unpack_bundle
 from workers.preparation.context import CannotPrepare, UnusableJob
 from workers.storage.folders import LocalFolder, local_path
 from workers.storage.refusal import explain_refusal
-from workers.system.descriptors import path_of
+from workers.system.descriptors import descriptor_path
 from workers.system.private_files import explain_planted, make_private, make_storage_folder
 from workers.system.processes import USERS_TMP
-from workers.system.unix_users import own
+from workers.system.unix_users import user_folder
 
 PLACEHOLDERS = (".gitkeep", ".gitignore", ".keep")  # they only make git keep a folder
 
@@ -29,14 +29,14 @@ class StorageRefused(CannotPrepare):
     """The job may not create its folder. One node cannot tell a wrong path from its own broken mount."""
 
 
-def home_of(storage_url: str, job_id: str) -> Path:
+def job_home(storage_url: str, job_id: str) -> Path:
     """Return the job's own folder. If its storage is an object store, that is a folder for temporary files."""
-    return local_path(storage_url) or own(USERS_TMP) / job_id
+    return local_path(storage_url) or user_folder(USERS_TMP) / job_id
 
 
-def prepare(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iterable[str] = ()) -> Path:
+def prepare_working_dir(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iterable[str] = ()) -> Path:
     """Create or find the working directory. ``outputs``: their paths. Raises CannotPrepare, UnusableJob."""
-    home = home_of(storage_url, job_id)
+    home = job_home(storage_url, job_id)
     work = home / "work"
     try:
         if local_path(storage_url) is None:
@@ -48,7 +48,7 @@ def prepare(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iter
         if folder.stat("work") is None:
             _unpack_work(folder, bundle_url, outputs)
         with folder.entered() as handle:
-            (path_of(handle) / "saved").mkdir(exist_ok=True)
+            (descriptor_path(handle) / "saved").mkdir(exist_ok=True)
     except OSError as error:
         raise CannotPrepare(f"cannot create the working directory {work}: {error}") from error
     for name in ("keepstep", "keepstep.py"):
@@ -64,7 +64,7 @@ def _unpack_work(home: LocalFolder, bundle_url: str | None, outputs: Iterable[st
         os.mkdir(name, dir_fd=handle)
     try:
         with new.entered() as handle:
-            unpack(bundle_url, path_of(handle))
+            unpack_bundle(bundle_url, descriptor_path(handle))
         _clear_outputs(new, outputs)
         home.open(UNPACKED, "ab").close()
         home.rename(name, "work")
@@ -86,10 +86,10 @@ def _make_home(home: Path, storage_url: str) -> None:
 
 def _clear_outputs(code: LocalFolder, outputs: Iterable[str]) -> None:
     """Make sure that no file of the code can pass for a result."""
-    for path in [path for top in outputs for path, _ in walk(code, top)]:
+    for path in [path for top in outputs for path, _ in walk_files(code, top)]:
         if os.path.basename(path) not in PLACEHOLDERS:
             raise UnusableJob(f"outputs: the job's code already has {path}, which would pass for a result; list it in .keepstepignore")
-        folder, name = locate(code, path)
+        folder, name = locate_file(code, path)
         folder.remove(name)
 
 
@@ -98,6 +98,6 @@ def saved_folder(work: Path) -> Path:
     return work.parent / "saved"
 
 
-def missing(work: Path, names: Sequence[str]) -> tuple[str, ...]:
+def find_missing_files(work: Path, names: Sequence[str]) -> tuple[str, ...]:
     """Return the files that do not exist or cannot be checked. Relative names start at ``work``."""
     return tuple(name for name in names if not os.path.exists(work / name))

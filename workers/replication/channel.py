@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.snapshot.writing.handshake import AGENT_GREETING, open_connection
 from keepstep.state.tree import StateError
 
@@ -27,7 +27,7 @@ _REFUSAL = "!"
 T = TypeVar("T")
 
 
-class Channel:
+class PeerChannel:
     """Every method raises ConnectionError if the other end is gone, silent or speaks nonsense. Then close the channel."""
 
     def __init__(self, connection: socket.socket, silence_s: float = SILENCE_S) -> None:
@@ -38,9 +38,9 @@ class Channel:
             connection.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", *divmod(round(silence_s * 1e6), 10**6)))
 
     @classmethod
-    def open(cls, address: InboxAddress, silence_s: float = SILENCE_S) -> Channel:
+    def open(cls, address: PeerAddress, silence_s: float = SILENCE_S) -> PeerChannel:
         """Connect to the agent at ``address``."""
-        with _broken():
+        with _as_connection_error():
             return cls(open_connection(address.host, address.port, address.token, AGENT_GREETING, silence_s), silence_s)
 
     def close(self) -> None:
@@ -76,13 +76,13 @@ class Channel:
         raise ConnectionError(f"the message {name[:40]!r} is unexpected or invalid")
 
     def send_bytes(self, data: bytes | memoryview) -> None:
-        with _broken():
+        with _as_connection_error():
             self._socket.sendall(data, socket.MSG_NOSIGNAL)
 
     def send_file(self, file: int, start: int, size: int) -> None:
         """Send bytes of an open file, without copying them through this process."""
         end = start + size
-        with _broken():
+        with _as_connection_error():
             while start < end:
                 if not (count := os.sendfile(self._socket.fileno(), file, start, end - start)):
                     raise ConnectionError("the file was truncated while it was sent")
@@ -90,7 +90,7 @@ class Channel:
 
     def await_close(self) -> bool:
         """Wait without a limit. Return True if the other end closes in good order, and False if it sends a byte."""
-        with _broken():
+        with _as_connection_error():
             while True:
                 with contextlib.suppress(BlockingIOError):
                     return not self._socket.recv(1)
@@ -102,7 +102,7 @@ class Channel:
 
     def receive_into(self, target: memoryview) -> None:
         """Fill ``target``."""
-        with _broken():
+        with _as_connection_error():
             while target:
                 if not (count := self._socket.recv_into(target, 0, socket.MSG_WAITALL)):
                     raise ConnectionError("the other node closed the connection")
@@ -110,7 +110,7 @@ class Channel:
 
 
 @contextlib.contextmanager
-def _broken() -> Iterator[None]:
+def _as_connection_error() -> Iterator[None]:
     try:
         yield
     except ConnectionError:

@@ -16,27 +16,27 @@ from dataclasses import replace
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.formats.slots import COMPLETE, OWN_ONLY, Header, SlotPart, copy_path, read_header
-from workers.contract.agent_messages import Copy
+from keepstep.snapshot.formats.slots import COMPLETE, OWN_ONLY, SlotHeader, SlotSection, copy_path, read_header
+from workers.contract.agent_messages import SnapshotCopy
 
 KEPT_STEPS = 2  # as many as a rank's slots hold
 _FOLDER = re.compile(r"copies-(\d+)")
 _FILE = re.compile(r"snap-(\d+)-\d")
 
 
-def copies(shm: Path) -> tuple[Copy, ...]:
+def list_copies(shm: Path) -> tuple[SnapshotCopy, ...]:
     """List the copies on this node, without verifying them."""
     folders = NodeFiles(Path(glob.escape(str(shm)))).copies("*")
     headers = [(path, read_header(path)) for path in map(Path, glob.glob(str(NodeFiles(folders).snapshot("*", 0))))]
     usable = [h for path, h in headers if h and h.sound and h.state in (COMPLETE, OWN_ONLY) and path == copy_path(shm, h.rank, h.step)]
-    return tuple(sorted((Copy(h.rank, h.step, h.complete, h.world_size) for h in usable), key=lambda c: (c.step, c.rank)))
+    return tuple(sorted((SnapshotCopy(h.rank, h.step, h.complete, h.world_size) for h in usable), key=lambda c: (c.step, c.rank)))
 
 
-def keep_own(shm: Path, header: Header, data: bytes) -> None:
+def store_local_state(shm: Path, header: SlotHeader, data: bytes) -> None:
     """Store the own arrays and description of another node's rank, unless they are damaged or there is a copy. Raises OSError."""
     path, view = copy_path(shm, header.rank, header.step), memoryview(data)
-    part = SlotPart(path.name, view[: header.own_arrays], view[header.own_arrays :])
-    if path.exists() or not part.is_sound(header.own_xxh3):
+    part = SlotSection(path.name, view[: header.own_arrays], view[header.own_arrays :])
+    if path.exists() or not part.matches_checksum(header.own_xxh3):
         return
     path.parent.mkdir(mode=0o700, exist_ok=True)
     with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
@@ -47,7 +47,7 @@ def keep_own(shm: Path, header: Header, data: bytes) -> None:
         file.write(replace(header, state=OWN_ONLY).pack())
 
 
-def set_aside(shm: Path, ranks: Collection[int], world_size: int) -> None:
+def convert_slots_to_copies(shm: Path, ranks: Collection[int], world_size: int) -> None:
     """Turn the snapshots of other ranks, or of another number of ranks, into copies. Call it while no rank runs."""
     for path, rank in [(shm / name, int(file[1])) for name in _names(shm) if (file := _FILE.fullmatch(name))]:
         header = read_header(path)
@@ -60,23 +60,23 @@ def set_aside(shm: Path, ranks: Collection[int], world_size: int) -> None:
             os.replace(path, target)
 
 
-def keep_for(shm: Path, ranks: Collection[int], world_size: int, step: int) -> None:
+def prune_copies(shm: Path, ranks: Collection[int], world_size: int, step: int) -> None:
     """Remove the copies that are of no use once all ranks can restore ``step``: newer ones, and older ones that only fill the memory."""
-    useful = {c.step for c in copies(shm) if c.step <= step} - (_of_other_lineups(shm, ranks, world_size) - {step})
+    useful = {c.step for c in list_copies(shm) if c.step <= step} - (_list_reassigned_steps(shm, ranks, world_size) - {step})
     _drop(shm, _steps(shm) - set(sorted(useful)[-KEPT_STEPS:]))
 
 
-def drop_newer(shm: Path, step: int) -> None:
+def drop_newer_copies(shm: Path, step: int) -> None:
     _drop(shm, {other for other in _steps(shm) if other > step})
 
 
-def drop_other_lineups(shm: Path, ranks: Collection[int], world_size: int) -> None:
+def drop_reassigned_copies(shm: Path, ranks: Collection[int], world_size: int) -> None:
     """Remove the snapshots that were set aside. Call it once the ranks have taken newer ones."""
-    _drop(shm, _of_other_lineups(shm, ranks, world_size))
+    _drop(shm, _list_reassigned_steps(shm, ranks, world_size))
 
 
-def _of_other_lineups(shm: Path, ranks: Collection[int], world_size: int) -> set[int]:
-    return {c.step for c in copies(shm) if c.world_size != world_size or (c.whole and c.rank not in ranks)}
+def _list_reassigned_steps(shm: Path, ranks: Collection[int], world_size: int) -> set[int]:
+    return {c.step for c in list_copies(shm) if c.world_size != world_size or (c.whole and c.rank not in ranks)}
 
 
 def _steps(shm: Path) -> set[int]:

@@ -17,16 +17,16 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.protocol.node_files import NodeFiles, read_rank_file
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.verification import read_sketches
-from keepstep.snapshot.formats.slots import PACKED_HEADER, Header, Part, headers, parse_header
+from keepstep.snapshot.formats.slots import PACKED_HEADER, SectionKind, SlotHeader, iter_headers, parse_header
 from keepstep.state.tree import StateError
-from workers.replication.channel import Channel
-from workers.replication.copy_store import Held, Offer, Sketches
-from workers.replication.rounds import Rounds, Seat
-from workers.replication.sources import Address, MemorySource, Read, extents
+from workers.replication.channel import PeerChannel
+from workers.replication.copy_store import CopyAck, CopyOffer, SketchTransfer
+from workers.replication.rounds import RoundPosition, RoundRunner
+from workers.replication.sources import MemorySource, ReadRange, SectionAddress, list_extents
 from workers.system.background import start_thread
-from workers.system.descriptors import closing
+from workers.system.descriptors import closing_fd
 
 LONG_STEP_S = 1.0  # each step of this length is copied
 SHARE = 0.1  # of the time in which shorter steps are being sent
@@ -40,7 +40,7 @@ TRIES = 5  # in a row, before the holder counts as failed
 OVERTAKEN = "the ranks overwrite their snapshots before these are sent. Raise checkpoint.snapshot_every_steps, or use a faster network"
 
 
-class Overtaken(StateError):
+class SnapshotOverwrittenError(StateError):
     """A rank has begun to overwrite the snapshot."""
 
 
@@ -52,14 +52,14 @@ def choose_pause(sent_s: float, step_s: float) -> float:
 
 
 @dataclass(frozen=True)
-class _Snapshot:
+class _OutgoingSnapshot:
     file: int
-    header: Header
+    header: SlotHeader
 
     def require_unchanged(self) -> None:
         now = parse_header(os.pread(self.file, PACKED_HEADER, 0))
         if now is None or not now.complete or now.sequence != self.header.sequence:
-            raise Overtaken(OVERTAKEN)
+            raise SnapshotOverwrittenError(OVERTAKEN)
 
 
 class CopySender:
@@ -71,9 +71,9 @@ class CopySender:
     def __init__(
         self,
         shm: Path,
-        seat: Seat,
-        holder: InboxAddress,
-        rounds: Callable[[], Rounds | None],
+        seat: RoundPosition,
+        holder: PeerAddress,
+        rounds: Callable[[], RoundRunner | None],
         progress: Callable[[], int],
         overtaken: Callable[[], object],
     ) -> None:
@@ -85,7 +85,7 @@ class CopySender:
         self._durations = deque([0.0], maxlen=3)  # of the newest transfers
         self._awaits_sketches = False  # of the step after ``step``
         self._ended = threading.Event()
-        self._channel: Channel | None = None
+        self._channel: PeerChannel | None = None
         start_thread(self._run)
 
     def end(self) -> None:
@@ -120,7 +120,7 @@ class CopySender:
 
     def _count_failure(self, error: Exception) -> None:
         self._failures += 1
-        if isinstance(error, Overtaken) and self._failures > 1:
+        if isinstance(error, SnapshotOverwrittenError) and self._failures > 1:
             self._overtaken()
         if self._failures >= TRIES:
             self.problem = str(error) or type(error).__name__
@@ -129,14 +129,14 @@ class CopySender:
         """Return the newest step that all ranks have, or 0. A restart has the network and the cores to itself."""
         if self._progress() <= max(self._seat.restored, self.step):
             return 0
-        common = set.intersection(*({h.step for *_, h in headers(self._shm, [rank]) if h.complete} for rank in self._seat.ranks))
+        common = set.intersection(*({h.step for *_, h in iter_headers(self._shm, [rank]) if h.complete} for rank in self._seat.ranks))
         if (rounds := self._rounds()) and (call := rounds.call):
             common &= {call.verdict.agreed}
         return max(common, default=0)
 
     @contextlib.contextmanager
-    def _connect(self) -> Iterator[Channel]:
-        with contextlib.closing(Channel.open(self._holder, SILENCE_S)) as channel:
+    def _connect(self) -> Iterator[PeerChannel]:
+        with contextlib.closing(PeerChannel.open(self._holder, SILENCE_S)) as channel:
             self._channel = channel
             if self._ended.is_set():
                 channel.interrupt()
@@ -151,22 +151,24 @@ class CopySender:
             if not held and sum(snapshot.header.end for snapshot in snapshots) <= ASIDE_BYTES:
                 snapshots = [_copy_aside(stack, snapshot) for snapshot in snapshots]
             has_sketches = self._send_sketches(channel, step)
-            channel.send(Offer(self._seat.generation, self._seat.restored, tuple(snapshot.header for snapshot in snapshots)))
+            channel.send(CopyOffer(self._seat.generation, self._seat.restored, tuple(snapshot.header for snapshot in snapshots)))
             self.step = _answer_reads(channel, snapshots, is_first=not self.step).step
             self._awaits_sketches = not has_sketches
 
-    def _open(self, stack: contextlib.ExitStack, step: int, rank: int) -> _Snapshot:
+    def _open(self, stack: contextlib.ExitStack, step: int, rank: int) -> _OutgoingSnapshot:
         try:
-            return _Snapshot(*stack.enter_context(MemorySource(self._shm).opened(Address(step, self._seat.world_size, rank, Part.SHARED))))
+            return _OutgoingSnapshot(
+                *stack.enter_context(MemorySource(self._shm).opened(SectionAddress(step, self._seat.world_size, rank, SectionKind.SHARED)))
+            )
         except StateError as error:
-            raise Overtaken(OVERTAKEN) from error
+            raise SnapshotOverwrittenError(OVERTAKEN) from error
 
     def _send_late_sketches(self) -> None:
         self._awaits_sketches = False
         with self._connect() as channel:
             self._send_sketches(channel, self.step)
 
-    def _send_sketches(self, channel: Channel, step: int) -> bool:
+    def _send_sketches(self, channel: PeerChannel, step: int) -> bool:
         """Send those that begin or end at ``step``. Return whether each rank had one that begins there."""
         is_complete = True
         for rank in self._seat.ranks:
@@ -174,27 +176,27 @@ class CopySender:
             with contextlib.suppress(OSError):
                 stages = read_rank_file(NodeFiles(self._shm).stages(rank))
             packed = [sketch.pack() for base, sketch in sketches.items() if step in (base, sketch.header.step)]
-            channel.send(Sketches(rank, len(stages), tuple(map(len, packed))))
+            channel.send(SketchTransfer(rank, len(stages), tuple(map(len, packed))))
             channel.send_bytes(b"".join((stages, *packed)))
             is_complete &= step in sketches
         return is_complete
 
 
-def _copy_aside(stack: contextlib.ExitStack, snapshot: _Snapshot) -> _Snapshot:
-    file = stack.enter_context(closing(os.memfd_create("keepstep-copy")))
+def _copy_aside(stack: contextlib.ExitStack, snapshot: _OutgoingSnapshot) -> _OutgoingSnapshot:
+    file = stack.enter_context(closing_fd(os.memfd_create("keepstep-copy")))
     os.sendfile(file, snapshot.file, 0, snapshot.header.end)
     snapshot.require_unchanged()
-    return _Snapshot(file, snapshot.header)
+    return _OutgoingSnapshot(file, snapshot.header)
 
 
-def _answer_reads(channel: Channel, snapshots: Sequence[_Snapshot], is_first: bool) -> Held:
+def _answer_reads(channel: PeerChannel, snapshots: Sequence[_OutgoingSnapshot], is_first: bool) -> CopyAck:
     """Give up early on a first transfer that cannot finish in time, because ranks skip snapshots for it. Raises StateError, OSError."""
     total = sum(snapshot.header.end for snapshot in snapshots)
     limit_s = min(LONGEST_S, SILENCE_S + total / SLOWEST_BYTES_PER_S)
     begun, sent = time.monotonic(), 0
-    while isinstance(request := _receive_request(channel, snapshots), Read):
+    while isinstance(request := _receive_request(channel, snapshots), ReadRange):
         snapshot = snapshots[request.address.rank]
-        for start, size in extents(snapshot.header, request.address.part, request.start, request.size):
+        for start, size in list_extents(snapshot.header, request.address.part, request.start, request.size):
             for at in range(start, start + size, PIECE_BYTES):
                 snapshot.require_unchanged()
                 spent_s = time.monotonic() - begun
@@ -206,10 +208,10 @@ def _answer_reads(channel: Channel, snapshots: Sequence[_Snapshot], is_first: bo
     return request
 
 
-def _receive_request(channel: Channel, snapshots: Sequence[_Snapshot]) -> Read | Held:
-    kinds: tuple[type[Any], ...] = (Read, Held)
+def _receive_request(channel: PeerChannel, snapshots: Sequence[_OutgoingSnapshot]) -> ReadRange | CopyAck:
+    kinds: tuple[type[Any], ...] = (ReadRange, CopyAck)
     try:
-        request: Read | Held = channel.receive(*kinds)
+        request: ReadRange | CopyAck = channel.receive(*kinds)
     except StateError:
         for snapshot in snapshots:  # the usual reason for a wrong checksum
             snapshot.require_unchanged()

@@ -2,7 +2,7 @@
 
     sender: Offer -> holder: Read, and the sender answers with the bytes, as often as needed -> holder: Held
 
-A step arrives in a folder of its own, which gets its name among the ``copies`` once all ranks are verified. It reuses the files of the
+A step arrives in a folder of its own, which gets its name among the ``list_copies`` once all ranks are verified. It reuses the files of the
 older of two steps. So the newer one stays whole, and blocks that have not changed are not sent.
 """
 
@@ -18,34 +18,34 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from keepstep.protocol.node_files import MAX_FILE_BYTES, NodeFiles, write_whole
+from keepstep.protocol.node_files import MAX_FILE_BYTES, NodeFiles, write_atomically
 from keepstep.protocol.verification import RANK_SLOTS, parse_sketch, read_sketches, write_sketch
-from keepstep.snapshot.formats.slots import Header, copy_path, read_header, slot_path
+from keepstep.snapshot.formats.slots import SlotHeader, copy_path, read_header, slot_path
 from keepstep.state.tree import StateError
 from keepstep.system.free_memory import MARGIN, free_bytes
-from workers.replication.channel import Channel
-from workers.replication.copies import copies
-from workers.replication.fetcher import Fetcher, Wanted
-from workers.replication.peer_server import Port
-from workers.replication.sources import Address, Fill, Read
+from workers.replication.channel import PeerChannel
+from workers.replication.copies import list_copies
+from workers.replication.fetcher import FetchRequest, SnapshotFetcher
+from workers.replication.peer_server import PeerServer
+from workers.replication.sources import BufferFiller, ReadRange, SectionAddress
 
 
 @dataclass(frozen=True)
-class Offer:
+class CopyOffer:
     """The snapshots of one step, by rank. ``restored``: the step from which ``generation`` began; 0: not from memory."""
 
     generation: int
     restored: int
-    headers: tuple[Header, ...]
+    headers: tuple[SlotHeader, ...]
 
 
 @dataclass(frozen=True)
-class Held:
+class CopyAck:
     step: int
 
 
 @dataclass(frozen=True)
-class Sketches:
+class SketchTransfer:
     """What a rank's resume needs to be verified. The bytes follow: its file about stages, then each sketch. There is no answer."""
 
     rank: int
@@ -54,19 +54,19 @@ class Sketches:
 
 
 @dataclass(frozen=True)
-class _Sender:
+class _OfferSource:
     """The ``Source`` behind an offer. Its channel cannot be opened again, so no error is worth a retry."""
 
-    offer: Offer
-    channel: Channel
+    offer: CopyOffer
+    channel: PeerChannel
 
-    def header(self, address: Address) -> Header:
+    def header(self, address: SectionAddress) -> SlotHeader:
         return self.offer.headers[address.rank]
 
     @contextlib.contextmanager
-    def read(self, address: Address, start: int, size: int) -> Iterator[Fill]:
+    def read(self, address: SectionAddress, start: int, size: int) -> Iterator[BufferFiller]:
         try:
-            self.channel.send(Read(address, start, size))
+            self.channel.send(ReadRange(address, start, size))
             yield self.channel.receive_into
         except ConnectionError as error:
             raise StateError(str(error)) from error
@@ -81,17 +81,17 @@ class CopyStore:
         self._shm, self._files, self._make_folder, self._changed = shm, NodeFiles(shm), make_folder, changed
         self._step_bytes = step_bytes
         self._writing = threading.Lock()
-        self._channel: Channel | None = None  # of the newest offer
+        self._channel: PeerChannel | None = None  # of the newest offer
         self._is_sealed = False
         self.shortage: str | None = None
 
-    def serve(self, port: Port) -> None:
-        port.handle(Offer, self._answer_offer)
-        port.handle(Sketches, self._keep_sketches)
+    def serve(self, port: PeerServer) -> None:
+        port.handle(CopyOffer, self._answer_offer)
+        port.handle(SketchTransfer, self._keep_sketches)
 
     def list_steps(self) -> list[int]:
         """Return the steps of which it has all ranks, oldest first."""
-        counts = Counter((copy.step, copy.world_size) for copy in copies(self._shm) if copy.whole)
+        counts = Counter((copy.step, copy.world_size) for copy in list_copies(self._shm) if copy.whole)
         return [step for (step, world_size), count in counts.items() if count == world_size]
 
     def seal(self) -> None:
@@ -110,14 +110,14 @@ class CopyStore:
                 self._keep_only(self.list_steps()[-1:])
         self._changed()
 
-    def _taking_over(self, channel: Channel | None) -> threading.Lock:
+    def _taking_over(self, channel: PeerChannel | None) -> threading.Lock:
         """Interrupt the transfer in progress, and return the lock that it holds."""
         before, self._channel = self._channel, channel
         if before is not None and before is not channel:
             before.interrupt()
         return self._writing
 
-    def _answer_offer(self, offer: Offer, channel: Channel) -> None:
+    def _answer_offer(self, offer: CopyOffer, channel: PeerChannel) -> None:
         with self._taking_over(channel):
             if self._is_sealed:
                 raise StateError("the holder is handing its copy over")
@@ -125,9 +125,9 @@ class CopyStore:
                 step = self._take(offer, channel)
             except OSError as error:
                 raise StateError(str(error)) from error
-        channel.send(Held(step))
+        channel.send(CopyAck(step))
 
-    def _take(self, offer: Offer, channel: Channel) -> int:
+    def _take(self, offer: CopyOffer, channel: PeerChannel) -> int:
         """Return the newest step that it has afterward."""
         self._make_folder()
         step, arriving = offer.headers[0].step, self._files.arriving_copy()
@@ -137,19 +137,19 @@ class CopyStore:
             return kept[0]
         self._recycle(kept)
         self._shrink_files(offer)
-        fetcher, sources = Fetcher(self._shm), [_Sender(offer, channel)]
+        fetcher, sources = SnapshotFetcher(self._shm), [_OfferSource(offer, channel)]
         for rank in range(len(offer.headers)):
-            fetcher.overwrite(slot_path(arriving, rank, 0), Wanted(step, len(offer.headers), rank, sources, sources))
+            fetcher.overwrite(slot_path(arriving, rank, 0), FetchRequest(step, len(offer.headers), rank, sources, sources))
         arriving.rename(self._files.copies(step))
         if not kept:
             self._changed()
         return step
 
-    def _is_discarded(self, step: int, offer: Offer) -> bool:
+    def _is_discarded(self, step: int, offer: CopyOffer) -> bool:
         header = read_header(copy_path(self._shm, 0, step))
         return header is None or (header.generation < offer.generation and step > offer.restored)
 
-    def _require_room(self, offer: Offer, kept: list[int]) -> None:
+    def _require_room(self, offer: CopyOffer, kept: list[int]) -> None:
         """Count both steps before the first is written. ``kept`` stays in any case, because the sender may die right now."""
         size = sum(header.end for header in offer.headers)
         more = 2 * size - self._count_bytes()
@@ -177,7 +177,7 @@ class CopyStore:
         if folders:
             folders[0].rename(self._files.arriving_copy())
 
-    def _shrink_files(self, offer: Offer) -> None:
+    def _shrink_files(self, offer: CopyOffer) -> None:
         """Otherwise each rank's file would keep its largest size, and together they could exceed the limit."""
         for rank, header in enumerate(offer.headers):
             path = slot_path(self._files.arriving_copy(), rank, 0)
@@ -188,7 +188,7 @@ class CopyStore:
         for folder in self._list_folders(steps):
             shutil.rmtree(folder, ignore_errors=True)
 
-    def _keep_sketches(self, message: Sketches, channel: Channel) -> None:
+    def _keep_sketches(self, message: SketchTransfer, channel: PeerChannel) -> None:
         sizes = (message.stages_size, *message.sizes)
         if len(message.sizes) > RANK_SLOTS or not all(0 <= size <= MAX_FILE_BYTES for size in sizes):
             raise ConnectionError("the sketches are too large")
@@ -198,7 +198,7 @@ class CopyStore:
             if self._is_sealed:
                 return
             self._make_folder()
-            write_whole(self._files.stages(message.rank), stages)
+            write_atomically(self._files.stages(message.rank), stages)
             sketches = (read_sketches(self._shm, message.rank) | new).values()
             ordered = sorted(sketches, key=lambda sketch: (sketch.header.generation, sketch.header.base_step))
             for slot, sketch in enumerate(ordered[-RANK_SLOTS:]):

@@ -20,13 +20,24 @@ from typing import TypeVar
 
 import xxhash
 
-from keepstep.snapshot.formats.blocks import BLOCK, SUM, matches
-from keepstep.snapshot.formats.slots import COMPLETE, NOTHING, OWN_ONLY, WRITING, Header, Part, copy_path, headers, read_header, slot_path
-from keepstep.snapshot.writing.memory_reclaim import reclaim
-from keepstep.snapshot.writing.plan import nothing_shared
+from keepstep.snapshot.formats.blocks import BLOCK, SUM, matches_checksums
+from keepstep.snapshot.formats.slots import (
+    COMPLETE,
+    NOTHING,
+    OWN_ONLY,
+    WRITING,
+    SectionKind,
+    SlotHeader,
+    copy_path,
+    iter_headers,
+    read_header,
+    slot_path,
+)
+from keepstep.snapshot.writing.memory_reclaim import reclaim_memory
+from keepstep.snapshot.writing.plan import empty_replicated_section
 from keepstep.state.tree import StateError
 from keepstep.system.free_memory import MARGIN
-from workers.replication.sources import Address, Source
+from workers.replication.sources import SectionAddress, SnapshotSource
 
 UNREACHABLE_S = 30.0  # how long we retry an unreachable source
 RETRY_S = 0.5
@@ -36,29 +47,29 @@ RECHECKED = 1 / 16  # of the blocks that ``overwrite`` keeps, so that damage to 
 T = TypeVar("T")
 
 
-class Cancelled(Exception):
+class FetchCancelledError(Exception):
     """The fetcher was cancelled."""
 
 
 @dataclass(frozen=True)
-class Wanted:
+class FetchRequest:
     """A rank's snapshot, and the sources of its parts in the order to try them. ``shared``: None for a copy of only the own part."""
 
     step: int
     world_size: int
     rank: int
-    own: Sequence[Source]
-    shared: Sequence[Source] | None
+    own: Sequence[SnapshotSource]
+    shared: Sequence[SnapshotSource] | None
 
-    def address(self, part: Part) -> Address:
-        return Address(self.step, self.world_size, self.rank, part)
+    def address(self, part: SectionKind) -> SectionAddress:
+        return SectionAddress(self.step, self.world_size, self.rank, part)
 
-    def is_in(self, header: Header) -> bool:
+    def is_in(self, header: SlotHeader) -> bool:
         identity = (header.step, header.world_size, header.rank)
         return header.sound and header.state in (COMPLETE, OWN_ONLY) and identity == (self.step, self.world_size, self.rank)
 
 
-class Fetcher:
+class SnapshotFetcher:
     """``slot`` and ``copy`` return whether they needed a source. They raise StateError, OSError and Cancelled.
 
     Their threads call ``wrote`` with the bytes of each write."""
@@ -66,7 +77,7 @@ class Fetcher:
     def __init__(self, shm: Path, wrote: Callable[[int], None] = lambda count: None) -> None:
         self._shm, self._wrote = shm, wrote
         self._cancelled = threading.Event()
-        self._files: list[_File] = []
+        self._files: list[_CancellableFile] = []
         self._sizes: dict[Path, int] = {}  # that the files will have
 
     def cancel(self) -> None:
@@ -76,11 +87,11 @@ class Fetcher:
             with file.lock:
                 pass
 
-    def slot(self, wanted: Wanted, is_older: bool = False) -> bool:
+    def slot(self, wanted: FetchRequest, is_older: bool = False) -> bool:
         """Complete the slot with the wanted step. If there is none, use the least valuable one.
 
         ``is_older``: another slot has the rank's newest state."""
-        known = {slot: header for _, slot, _, header in headers(self._shm, [wanted.rank])}
+        known = {slot: header for _, slot, _, header in iter_headers(self._shm, [wanted.rank])}
         slots = {0: NOTHING, 1: NOTHING} | known
 
         def worth(slot: int) -> tuple[bool, bool, bool, int]:
@@ -90,23 +101,23 @@ class Fetcher:
         sequence = 0 if is_older else max((header.sequence for header in known.values() if header.sound), default=0) + 1
         return self._complete(slot_path(self._shm, wanted.rank, min(slots, key=worth)), wanted, sequence)
 
-    def copy(self, wanted: Wanted) -> bool:
+    def copy(self, wanted: FetchRequest) -> bool:
         return self._complete(copy_path(self._shm, wanted.rank, wanted.step), wanted, 0)
 
-    def overwrite(self, path: Path, wanted: Wanted) -> None:
+    def overwrite(self, path: Path, wanted: FetchRequest) -> None:
         """Turn a verified copy of any step, if there is one, into the wanted snapshot. Blocks with the same checksum stay."""
         before, header = read_header(path) or NOTHING, self._fetch_header(wanted, 0)
-        self._files.append(file := _File(self._cancelled, self._wrote))
+        self._files.append(file := _CancellableFile(self._cancelled, self._wrote))
         with file.opened(path, header):
-            own, shared = (_PartInFile(file, header, wanted.address(part)) for part in (Part.OWN, Part.SHARED))
+            own, shared = (_PartInFile(file, header, wanted.address(part)) for part in (SectionKind.OWN, SectionKind.SHARED))
             own.inherit(before)
             shared.inherit(before)
             self._fill(own, wanted.own)
             self._fill(shared, wanted.shared or ())
             file.write(replace(header, state=COMPLETE).pack(), 0)
 
-    def _fetch_header(self, wanted: Wanted, sequence: int) -> Header:
-        header = self._from_any(wanted.own, wanted.address(Part.OWN), lambda source: source.header(wanted.address(Part.OWN)))
+    def _fetch_header(self, wanted: FetchRequest, sequence: int) -> SlotHeader:
+        header = self._from_any(wanted.own, wanted.address(SectionKind.OWN), lambda source: source.header(wanted.address(SectionKind.OWN)))
         if not wanted.is_in(header):
             raise StateError(f"the header of rank {wanted.rank} was damaged during the transfer")
         return replace(header, state=WRITING, pinned=False, sequence=sequence)
@@ -116,30 +127,30 @@ class Fetcher:
         self._sizes[path] = size
         with contextlib.suppress(OSError):  # the write reports it
             missing = (end - (file.stat().st_blocks * 512 if file.exists() else 0) for file, end in self._sizes.copy().items())
-            reclaim(self._shm, MARGIN * sum(max(0, count) for count in missing))
+            reclaim_memory(self._shm, MARGIN * sum(max(0, count) for count in missing))
 
-    def _complete(self, path: Path, wanted: Wanted, sequence: int) -> bool:
+    def _complete(self, path: Path, wanted: FetchRequest, sequence: int) -> bool:
         header = read_header(path) or NOTHING
         if not wanted.is_in(header):
             header = self._fetch_header(wanted, sequence)
         if not header.complete:
             self._make_room(path, header.own_bytes if wanted.shared is None else header.end)
-        self._files.append(file := _File(self._cancelled, self._wrote))
+        self._files.append(file := _CancellableFile(self._cancelled, self._wrote))
         with file.opened(path, header):
-            needed = self._fill(_PartInFile(file, header, wanted.address(Part.OWN)), wanted.own)
+            needed = self._fill(_PartInFile(file, header, wanted.address(SectionKind.OWN)), wanted.own)
             if wanted.shared is not None:
-                needed |= self._fill(_PartInFile(file, header, wanted.address(Part.SHARED)), wanted.shared)
+                needed |= self._fill(_PartInFile(file, header, wanted.address(SectionKind.SHARED)), wanted.shared)
             if not header.complete:
                 file.write(replace(header, state=OWN_ONLY if wanted.shared is None else COMPLETE).pack(), 0)
         return needed
 
-    def _fill(self, part: _PartInFile, sources: Sequence[Source]) -> bool:
+    def _fill(self, part: _PartInFile, sources: Sequence[SnapshotSource]) -> bool:
         if part.verify() or part.take_empty():
             return False
         self._from_any(sources, part.address, part.take)
         return True
 
-    def _from_any(self, sources: Sequence[Source], address: Address, take: Callable[[Source], T]) -> T:
+    def _from_any(self, sources: Sequence[SnapshotSource], address: SectionAddress, take: Callable[[SnapshotSource], T]) -> T:
         """Return the result of the first source that succeeds. Retries unreachable ones. Raises StateError with all reasons."""
         problems: dict[int, str] = {}
         failed_at: dict[int, float] = {}  # a large transfer may have run for minutes by then
@@ -157,17 +168,17 @@ class Fetcher:
                 why = "; ".join(dict.fromkeys(problems.values())) or "no other node has it"
                 raise StateError(f"the {address.part} part of rank {address.rank} is damaged or missing, and cannot be replaced: {why}")
             self._cancelled.wait(RETRY_S)
-        raise Cancelled
+        raise FetchCancelledError
 
 
-class _File:
+class _CancellableFile:
     """A file that changes only under ``lock``, and never after ``cancelled`` is set."""
 
     def __init__(self, cancelled: threading.Event, wrote: Callable[[int], None]) -> None:
         self.lock, self._cancelled, self._wrote, self._fd = threading.Lock(), cancelled, wrote, -1
 
     @contextlib.contextmanager
-    def opened(self, path: Path, header: Header) -> Iterator[None]:
+    def opened(self, path: Path, header: SlotHeader) -> Iterator[None]:
         with self._unless_cancelled():
             path.parent.mkdir(mode=0o700, exist_ok=True)
             self._fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
@@ -205,25 +216,25 @@ class _File:
     def _unless_cancelled(self) -> Iterator[None]:
         with self.lock:
             if self._cancelled.is_set():
-                raise Cancelled
+                raise FetchCancelledError
             yield
 
 
 class _PartInFile:
     """One part of a file, and which of its bytes are still missing."""
 
-    def __init__(self, file: _File, header: Header, address: Address) -> None:
+    def __init__(self, file: _CancellableFile, header: SlotHeader, address: SectionAddress) -> None:
         self._file, self._header, self.address = file, header, address
         self._image, self._description = header.sections(address.part)
         self._size = self._image.stop - self._image.start
-        self._is_new = not (header.complete or (header.state == OWN_ONLY and address.part is Part.OWN))
+        self._is_new = not (header.complete or (header.state == OWN_ONLY and address.part is SectionKind.OWN))
         self._buffer = memoryview(bytearray(min(BLOCK, self._size)))
         self._text = memoryview(bytearray(self._description.stop - self._description.start))  # it begins with the blocks' checksums
         self._described = False
         self._missing = set(range(0, self._size, BLOCK))  # first bytes of blocks
         self._inherited = b""  # the description of the image that the file had in this place
 
-    def inherit(self, before: Header) -> None:
+    def inherit(self, before: SlotHeader) -> None:
         """Note the blocks of the file's previous snapshot. Call it before any part is written."""
         image, description = before.sections(self.address.part)
         if before.complete and image == self._image:
@@ -235,14 +246,14 @@ class _PartInFile:
 
     def take_empty(self) -> bool:
         """Write a shared part that has no content. A rank that trains alone has no replica of it."""
-        image, text = nothing_shared()
-        if self.address.part is not Part.SHARED or xxhash.xxh3_64_intdigest(text) != self._header.shared_xxh3:
+        image, text = empty_replicated_section()
+        if self.address.part is not SectionKind.SHARED or xxhash.xxh3_64_intdigest(text) != self._header.shared_xxh3:
             return False
         self._file.write(image, self._image.start)
         self._file.write(text, self._description.start)
         return True
 
-    def take(self, source: Source) -> None:
+    def take(self, source: SnapshotSource) -> None:
         """Take what is missing. Raises StateError if something still is, and what the source raises."""
         if _outline(source.header(self.address), self.address.part) != _outline(self._header, self.address.part):
             raise StateError("it differs between the nodes")
@@ -257,14 +268,14 @@ class _PartInFile:
         if self._missing:
             raise StateError("the data from another node does not match its checksum")
 
-    def _take_blocks(self, source: Source, starts: list[int]) -> None:
+    def _take_blocks(self, source: SnapshotSource, starts: list[int]) -> None:
         """An inherited image has its pages already, so it takes the bytes directly. That saves a fifth of a transfer's CPU time."""
         size = min(starts[-1] + BLOCK, self._size) - starts[0]
         in_place = self._file.map_blocks(self._image.start + starts[0], size) if self._inherited else None
         with source.read(self.address, starts[0], size) as fill:
             for at in starts:
                 fill(block := next(in_place) if in_place else self._buffer[: self._size - at])
-                if matches(block, self._text, at):
+                if matches_checksums(block, self._text, at):
                     if not in_place:
                         self._file.write(block, self._image.start + at)
                     self._missing.remove(at)
@@ -284,8 +295,8 @@ class _PartInFile:
 
     def _has_block(self, at: int) -> bool:
         block = self._buffer[: self._size - at]
-        return len(self._file.read(block, self._image.start + at)) == len(block) and matches(block, self._text, at)
+        return len(self._file.read(block, self._image.start + at)) == len(block) and matches_checksums(block, self._text, at)
 
 
-def _outline(header: Header, part: Part) -> tuple[int, ...]:
+def _outline(header: SlotHeader, part: SectionKind) -> tuple[int, ...]:
     return (header.checksum(part), *(section.stop - section.start for section in header.sections(part)))

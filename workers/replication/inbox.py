@@ -14,16 +14,16 @@ from collections import defaultdict, deque
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles, read_rank_file
-from keepstep.snapshot.formats.slots import PACKED_HEADER, SLOTS, Header, parse_header
+from keepstep.snapshot.formats.slots import PACKED_HEADER, SLOTS, SlotHeader, parse_header
 from keepstep.snapshot.writing.neighbor import MAX_BYTES
-from workers.system.descriptors import closing
+from workers.system.descriptors import closing_fd
 from workers.system.private_files import is_own_folder, remove_own
 
 
-class Inbox:
+class SnapshotInbox:
     def __init__(self, shm: Path | None = None) -> None:
         self._shm = shm
-        self._received: dict[int, deque[tuple[Header, bytes]]] = defaultdict(lambda: deque(maxlen=SLOTS))  # by rank
+        self._received: dict[int, deque[tuple[SlotHeader, bytes]]] = defaultdict(lambda: deque(maxlen=SLOTS))  # by rank
         self._arrived_at: dict[int, float] = {}
 
     def newest(self, rank: int, generation: int) -> tuple[int, float]:
@@ -31,7 +31,7 @@ class Inbox:
         header = messages[-1][0] if (messages := self._received.get(rank)) else None
         return (header.step, self._arrived_at[rank]) if header and header.generation == generation else (0, 0.0)
 
-    def take(self, generation: int) -> list[tuple[Header, bytes]]:
+    def take(self, generation: int) -> list[tuple[SlotHeader, bytes]]:
         """Empty the inbox. Return (header, own arrays and description) of the newest snapshots of ``generation``."""
         found = [message for messages in self._received.values() for message in messages if message[0].generation == generation]
         self._received.clear()
@@ -49,8 +49,8 @@ class Inbox:
                 _write_backup(self._shm, header, data)
 
 
-def read_backups(shm: Path, generation: int) -> list[tuple[Header, bytes]]:
-    """Like ``Inbox.take``, for an agent that has ended."""
+def read_backups(shm: Path, generation: int) -> list[tuple[SlotHeader, bytes]]:
+    """Like ``SnapshotInbox.take``, for an agent that has ended."""
     found = []
     for path in _list_backups(shm):
         with contextlib.suppress(OSError):
@@ -64,7 +64,7 @@ def _list_backups(shm: Path) -> list[Path]:
     return list(shm.glob(NodeFiles(shm).inbox("*", "*").name))
 
 
-def _write_backup(shm: Path, header: Header, data: bytes) -> None:
+def _write_backup(shm: Path, header: SlotHeader, data: bytes) -> None:
     path, flags = NodeFiles(shm).inbox(header.rank, header.sequence % SLOTS), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
-    with contextlib.suppress(OSError), closing(os.open(path, flags, 0o600)) as file:
+    with contextlib.suppress(OSError), closing_fd(os.open(path, flags, 0o600)) as file:
         os.pwritev(file, [header.pack(), data], 0)

@@ -11,25 +11,25 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from workers.contract.agent_messages import AgentEnd
-from workers.replication.channel import Channel
-from workers.replication.peer_server import Port
+from workers.replication.channel import PeerChannel
+from workers.replication.peer_server import PeerServer
 from workers.system.background import start_thread
 
 
 @dataclass(frozen=True)
-class Lifeline:
+class LifelineRequest:
     incarnation: str
 
 
-def open_lifeline(holder: InboxAddress, incarnation: str) -> threading.Event:
+def open_lifeline(holder: PeerAddress, incarnation: str) -> threading.Event:
     """Connect in the background. Set the returned event to take leave."""
     ended = threading.Event()
 
     def hold() -> None:
-        with contextlib.suppress(ConnectionError), contextlib.closing(Channel.open(holder)) as channel:
-            channel.send(Lifeline(incarnation))
+        with contextlib.suppress(ConnectionError), contextlib.closing(PeerChannel.open(holder)) as channel:
+            channel.send(LifelineRequest(incarnation))
             ended.wait()
             channel.send_bytes(b".")
 
@@ -40,15 +40,15 @@ def open_lifeline(holder: InboxAddress, incarnation: str) -> threading.Event:
 class LifelineWatch:
     """The holder's end. A thread calls ``changed`` when an agent has ended."""
 
-    def __init__(self, port: Port, changed: Callable[[], object]) -> None:
+    def __init__(self, port: PeerServer, changed: Callable[[], object]) -> None:
         self._changed = changed
         self._ended: tuple[str, float] | None = None
-        port.handle(Lifeline, self._watch)
+        port.handle(LifelineRequest, self._watch)
 
     def find_end(self) -> AgentEnd | None:
         return AgentEnd(ended[0], time.monotonic() - ended[1]) if (ended := self._ended) else None
 
-    def _watch(self, lifeline: Lifeline, channel: Channel) -> None:
+    def _watch(self, lifeline: LifelineRequest, channel: PeerChannel) -> None:
         if channel.await_close():
             self._ended = lifeline.incarnation, time.monotonic()
             self._changed()

@@ -19,28 +19,37 @@ import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.formats.blocks import BLOCK, SUM
-from keepstep.snapshot.formats.slots import COMPLETE, Header, Part
+from keepstep.snapshot.formats.slots import COMPLETE, SectionKind, SlotHeader
 from keepstep.state.tree import StateError
-from workers.contract.agent_messages import Member
-from workers.replication.channel import Channel
-from workers.replication.parity_file import HEAD, Head, ParityFile, drop_parity, parity_files, read_description, read_head, row_at
-from workers.replication.sources import Address, Found, Read
-from workers.replication.stripes import ReadRows, Stripe, give_way, xor
+from workers.contract.agent_messages import ParityMember
+from workers.replication.channel import PeerChannel
+from workers.replication.parity_file import (
+    HEAD,
+    ParityFile,
+    ParityHeader,
+    drop_parity,
+    iter_parity_files,
+    read_description,
+    read_parity_header,
+    row_offset,
+)
+from workers.replication.sources import ReadRange, SectionAddress, SnapshotFound
+from workers.replication.stripes import ParityStripe, ReadRows, lower_thread_priority, xor_into
 from workers.system.background import start_thread
 
 SCRUB = 32  # a row that never changes is verified once in this many writes of its file
 
 
-class Damaged(StateError):
+class DamagedStripeError(StateError):
     """A covered snapshot does not match its checksums."""
 
 
 @dataclass(frozen=True)
-class _Feed:
+class _StripeStream:
     """A covered rank: the connection to its node, its stripe, and its verified own description."""
 
-    channel: Channel
-    stripe: Stripe
+    channel: PeerChannel
+    stripe: ParityStripe
     description: bytes
 
     def receive(self, row: int, target: memoryview) -> memoryview:
@@ -48,26 +57,28 @@ class _Feed:
         block = target[: self.stripe.size(row)]
         self.channel.receive_into(block)
         if xxhash.xxh3_64_digest(block) != self.stripe.checksum(row, self.description):
-            raise _damaged(self.stripe.header)
+            raise _build_damage_error(self.stripe.header)
         return block
 
 
-class Parity:
+class ParityWriter:
     """A node's parity during one generation. ``members``: the other nodes of its group, by stripe. It keeps ``restored`` at first."""
 
-    def __init__(self, shm: Path, members: Sequence[Member] = (), world_size: int = 0, generation: int = 0, restored: int = 0) -> None:
+    def __init__(
+        self, shm: Path, members: Sequence[ParityMember] = (), world_size: int = 0, generation: int = 0, restored: int = 0
+    ) -> None:
         self._shm, self._members, self._world_size, self._generation = shm, members, world_size, generation
         local_ranks = range(max((len(member.ranks) for member in members), default=0))
         self._files = [[ParityFile(NodeFiles(shm).parity(local, slot)) for slot in range(2)] for local in local_ranks]
         self._shape = (world_size, len(members), len(local_ranks))
         self._kept = frozenset({restored})
-        self._channels: set[Channel] = set()
+        self._channels: set[PeerChannel] = set()
         self._writes: list[futures.Future[None]] = []  # of the newest step, by local rank
         self._interrupted = futures.Future[None]()
         self._lock = threading.Lock()  # no file or channel is taken after ``interrupt`` has returned
         self._reserving = threading.Lock()  # or all local ranks would count on the same free memory
 
-    def take_over(self, before: Parity, restored: int) -> None:
+    def take_over(self, before: ParityWriter, restored: int) -> None:
         """End the previous generation's parity, and discard what is incomplete or newer than ``restored``. Raises OSError.
 
         After a restore from memory, the files keep their pages and mappings, because new ones cost more than the parity itself."""
@@ -77,7 +88,7 @@ class Parity:
             drop_parity(self._shm, lambda head: head.step <= restored)
             return
         self._files = [[copy.copy(file) for file in pair] for pair in before._files]  # an old round may still call ``free_removed``
-        for path, _, head in parity_files(self._shm):
+        for path, _, head in iter_parity_files(self._shm):
             if head and head.step > restored:
                 with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
                     file.write(bytes(SUM))
@@ -105,7 +116,7 @@ class Parity:
     def drop_other_sizes(self) -> None:
         """Free the parity of another number of ranks, even if it is kept. Call it once a newer step is safe."""
         with self._lock:
-            for path, _, head in parity_files(self._shm):
+            for path, _, head in iter_parity_files(self._shm):
                 if head and head.world_size != self._world_size and not self._interrupted.done():
                     path.unlink(missing_ok=True)
 
@@ -122,7 +133,7 @@ class Parity:
             raise StateError(f"generation {self._generation} has ended")
 
     def _protect(self, step: int, local: int) -> None:
-        give_way()
+        lower_thread_priority()
         if (target := self._choose(step, local)) is None:
             return
         with contextlib.ExitStack() as stack:
@@ -130,12 +141,12 @@ class Parity:
             with self._lock:
                 self._check()
                 stack.callback(os.close, file := target.open())
-                before = read_head(file)
+                before = read_parity_header(file)
                 os.pwrite(file, bytes(SUM), 0)
             headers = {feed.stripe.number: feed.stripe.header for feed in feeds}
             covered = tuple(map(headers.get, range(len(self._members))))
-            head = Head(step, self._generation, self._world_size, covered, before.writes + 1 if before else 0)
-            sums = _unchanged(file, before, feeds) if before else {}
+            head = ParityHeader(step, self._generation, self._world_size, covered, before.writes + 1 if before else 0)
+            sums = _find_unchanged_rows(file, before, feeds) if before else {}
             with self._reserving:
                 target.reserve(file, head.end)
             _fill(target.memory, head, feeds, sums)
@@ -170,27 +181,27 @@ class Parity:
         return min(free, key=free.__getitem__)
 
     @contextlib.contextmanager
-    def _feed(self, step: int, local: int, number: int) -> Iterator[_Feed]:
+    def _feed(self, step: int, local: int, number: int) -> Iterator[_StripeStream]:
         member = self._members[number]
-        address, channel = Address(step, self._world_size, member.ranks[local], Part.OWN), Channel.open(member.port)
+        address, channel = SectionAddress(step, self._world_size, member.ranks[local], SectionKind.OWN), PeerChannel.open(member.port)
         try:
             with self._lock:
                 self._check()
                 self._channels.add(channel)
-            channel.send(Read(address, 0, 0))
-            header = replace(channel.receive(Found).header, state=COMPLETE, pinned=False, sequence=0)  # the same on all holders
-            channel.send(Read(address, header.own_arrays, header.own_text))
-            channel.receive(Found)
+            channel.send(ReadRange(address, 0, 0))
+            header = replace(channel.receive(SnapshotFound).header, state=COMPLETE, pinned=False, sequence=0)  # the same on all holders
+            channel.send(ReadRange(address, header.own_arrays, header.own_text))
+            channel.receive(SnapshotFound)
             if xxhash.xxh3_64_intdigest(description := channel.receive_bytes(header.own_text)) != header.own_xxh3:
-                raise _damaged(header)
-            yield _Feed(channel, Stripe(header, number, len(self._members)), description)
+                raise _build_damage_error(header)
+            yield _StripeStream(channel, ParityStripe(header, number, len(self._members)), description)
         finally:
             with self._lock:
                 self._channels.discard(channel)
                 channel.close()
 
 
-def _unchanged(file: int, before: Head, feeds: Sequence[_Feed]) -> dict[int, bytes]:
+def _find_unchanged_rows(file: int, before: ParityHeader, feeds: Sequence[_StripeStream]) -> dict[int, bytes]:
     """Return the checksums of the rows in the file that already have the blocks of ``feeds``, by row."""
     old = [(stripe, text) for stripe in before.stripes if (text := read_description(file, before, stripe))]
     if len(old) < len(before.stripes):
@@ -203,26 +214,26 @@ def _unchanged(file: int, before: Head, feeds: Sequence[_Feed]) -> dict[int, byt
     }
 
 
-def _fill(memory: memoryview, head: Head, feeds: Sequence[_Feed], unchanged: dict[int, bytes]) -> None:
+def _fill(memory: memoryview, head: ParityHeader, feeds: Sequence[_StripeStream], unchanged: dict[int, bytes]) -> None:
     """Write everything but the head."""
-    rows = [memory[row_at(row) :][: max(feed.stripe.size(row) for feed in feeds)] for row in range(head.rows)]
+    rows = [memory[row_offset(row) :][: max(feed.stripe.size(row) for feed in feeds)] for row in range(head.rows)]
     sums = {row: known for row, known in unchanged.items() if (row - head.writes) % SCRUB or xxhash.xxh3_64_digest(rows[row]) == known}
     wanted = [row for row in range(len(rows)) if row not in sums]
     for feed in feeds:
         feed.channel.send(ReadRows(feed.stripe, wanted, urgent=False))
     for feed in feeds:
-        feed.channel.receive(Found)
+        feed.channel.receive(SnapshotFound)
     scratch = memoryview(bytearray(BLOCK))
     for row in wanted:
         longest, *others = sorted((feed for feed in feeds if feed.stripe.size(row)), key=lambda feed: -feed.stripe.size(row))
         longest.receive(row, rows[row])
         for feed in others:
-            xor(rows[row], feed.receive(row, scratch))
+            xor_into(rows[row], feed.receive(row, scratch))
         sums[row] = xxhash.xxh3_64_digest(rows[row]) if others else longest.stripe.checksum(row, longest.description)
     memory[head.sums] = b"".join(sums[row] for row in range(len(rows)))
     for feed in feeds:
         memory[head.description(feed.stripe)] = feed.description
 
 
-def _damaged(header: Header) -> Damaged:
-    return Damaged(f"the snapshot of rank {header.rank} at step {header.step} is damaged, or was overwritten while it was read")
+def _build_damage_error(header: SlotHeader) -> DamagedStripeError:
+    return DamagedStripeError(f"the snapshot of rank {header.rank} at step {header.step} is damaged, or was overwritten while it was read")

@@ -21,24 +21,24 @@ from pydantic import TypeAdapter
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.formats.blocks import BLOCK, SUM
-from keepstep.snapshot.formats.slots import Header
-from keepstep.snapshot.writing.memory_reclaim import reclaim
-from keepstep.snapshot.writing.slot_file import SPARE, pages
+from keepstep.snapshot.formats.slots import SlotHeader
+from keepstep.snapshot.writing.memory_reclaim import reclaim_memory
+from keepstep.snapshot.writing.slot_file import SPARE, padded_size
 from keepstep.system.free_memory import MARGIN
 from workers.contract.agent_messages import HeldParity
-from workers.replication.stripes import Stripe
+from workers.replication.stripes import ParityStripe
 
 HEAD = 4096
 
 
 @dataclass(frozen=True)
-class Head:
+class ParityHeader:
     """``covered``: by stripe, the header of the covered rank; None if that node has no such rank. ``writes`` counts the file's uses."""
 
     step: int
     generation: int
     world_size: int
-    covered: tuple[Header | None, ...]
+    covered: tuple[SlotHeader | None, ...]
     writes: int
 
     @property
@@ -46,8 +46,8 @@ class Head:
         return tuple(None if header is None else header.rank for header in self.covered)
 
     @property
-    def stripes(self) -> list[Stripe]:
-        return [Stripe(header, number, len(self.covered)) for number, header in enumerate(self.covered) if header is not None]
+    def stripes(self) -> list[ParityStripe]:
+        return [ParityStripe(header, number, len(self.covered)) for number, header in enumerate(self.covered) if header is not None]
 
     @property
     def rows(self) -> int:
@@ -56,9 +56,9 @@ class Head:
     @property
     def sums(self) -> slice:
         """The position of the rows' checksums in the file."""
-        return slice(row_at(self.rows), row_at(self.rows) + self.rows * SUM)
+        return slice(row_offset(self.rows), row_offset(self.rows) + self.rows * SUM)
 
-    def description(self, stripe: Stripe) -> slice:
+    def description(self, stripe: ParityStripe) -> slice:
         start = self.sums.stop + sum(other.header.own_text for other in self.stripes if other.number < stripe.number)
         return slice(start, start + stripe.header.own_text)
 
@@ -72,27 +72,27 @@ class Head:
         return xxhash.xxh3_64_digest(text) + text
 
 
-_HEAD = TypeAdapter(Head)
+_HEAD = TypeAdapter(ParityHeader)
 
 
-def row_at(row: int) -> int:
+def row_offset(row: int) -> int:
     return HEAD + row * BLOCK
 
 
-def read_head(file: int) -> Head | None:
+def read_parity_header(file: int) -> ParityHeader | None:
     """Return None if the file is incomplete or its head is damaged."""
     data = os.pread(file, HEAD, 0)
     head = _HEAD.validate_json(data[SUM:]) if xxhash.xxh3_64_digest(data[SUM:]) == data[:SUM] else None
     return head if head and head.end <= os.fstat(file).st_size else None
 
 
-def read_description(file: int, head: Head, stripe: Stripe) -> bytes | None:
+def read_description(file: int, head: ParityHeader, stripe: ParityStripe) -> bytes | None:
     """Return a covered rank's own description; None if it is damaged."""
     text = os.pread(file, stripe.header.own_text, head.description(stripe).start)
     return text if xxhash.xxh3_64_intdigest(text) == stripe.header.own_xxh3 else None
 
 
-def parity_files(shm: Path) -> Iterator[tuple[Path, int, Head | None]]:
+def iter_parity_files(shm: Path) -> Iterator[tuple[Path, int, ParityHeader | None]]:
     """Yield (path, open file, head). Each file is open until the next one is asked for."""
     for path in sorted(shm.glob(NodeFiles(shm).parity("*", "*").name)):
         try:
@@ -100,21 +100,21 @@ def parity_files(shm: Path) -> Iterator[tuple[Path, int, Head | None]]:
         except FileNotFoundError:
             continue
         with file:
-            yield path, file.fileno(), read_head(file.fileno())
+            yield path, file.fileno(), read_parity_header(file.fileno())
 
 
-def held_parity(shm: Path) -> tuple[HeldParity, ...]:
+def list_held_parity(shm: Path) -> tuple[HeldParity, ...]:
     """List the complete parity on this node, without verifying it."""
     found = defaultdict(list)
-    for _, _, head in parity_files(shm):
+    for _, _, head in iter_parity_files(shm):
         if head is not None:
             found[head.step, head.world_size].append(head.ranks)
     return tuple(HeldParity(step, world_size, tuple(covers)) for (step, world_size), covers in sorted(found.items()))
 
 
-def drop_parity(shm: Path, keep: Callable[[Head], bool]) -> None:
+def drop_parity(shm: Path, keep: Callable[[ParityHeader], bool]) -> None:
     """Remove the incomplete files, and those for which ``keep`` returns False. Call it while nothing is being protected."""
-    for path, _, head in parity_files(shm):
+    for path, _, head in iter_parity_files(shm):
         if head is None or not keep(head):
             path.unlink(missing_ok=True)
 
@@ -127,9 +127,9 @@ class ParityFile:
         self.memory = memoryview(b"")
         self._inode = 0
 
-    def head(self) -> Head | None:
+    def head(self) -> ParityHeader | None:
         with contextlib.suppress(FileNotFoundError), self.path.open("rb", buffering=0) as file:
-            return read_head(file.fileno())
+            return read_parity_header(file.fileno())
         return None
 
     def open(self) -> int:
@@ -138,9 +138,9 @@ class ParityFile:
     def reserve(self, file: int, size: int) -> None:
         """Map ``size`` bytes of the open file, and free what it has far beyond that. Raises OSError if space runs out."""
         status = os.fstat(file)
-        capacity = status.st_size if size <= status.st_size <= pages(size) + SPARE else pages(size)
+        capacity = status.st_size if size <= status.st_size <= padded_size(size) + SPARE else padded_size(size)
         if capacity > status.st_size:
-            _check_room(self.path.parent, capacity - status.st_size)
+            _check_free_bytes(self.path.parent, capacity - status.st_size)
             os.posix_fallocate(file, 0, capacity)
         elif capacity < status.st_size:
             os.ftruncate(file, capacity)
@@ -148,7 +148,7 @@ class ParityFile:
             self.memory, self._inode = memoryview(mmap.mmap(file, capacity, mmap.MAP_SHARED | mmap.MAP_POPULATE)), status.st_ino
 
 
-def _check_room(shm: Path, size: int) -> None:
-    if (free := reclaim(shm, size * MARGIN)) < size * MARGIN:
+def _check_free_bytes(shm: Path, size: int) -> None:
+    if (free := reclaim_memory(shm, size * MARGIN)) < size * MARGIN:
         sizes = f"parity needs {size * MARGIN / 2**20:,.0f} MiB more for a rank, but only {free / 2**20:,.0f} MiB are free"
         raise OSError(errno.ENOSPC, f"{sizes}. Enlarge shared memory ({shm.parent}) or the memory limit, or use more nodes")

@@ -13,47 +13,47 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.slots import Header, Part
+from keepstep.snapshot.formats.slots import SectionKind, SlotHeader
 from keepstep.state.tree import StateError
-from workers.replication.channel import Channel
-from workers.replication.parity_file import Head, parity_files, read_description, row_at
-from workers.replication.peer_server import Port
-from workers.replication.sources import Address, Fill, Found, extents
-from workers.replication.stripes import ReadRows, Stripe, xor
+from workers.replication.channel import PeerChannel
+from workers.replication.parity_file import ParityHeader, iter_parity_files, read_description, row_offset
+from workers.replication.peer_server import PeerServer
+from workers.replication.sources import BufferFiller, SectionAddress, SnapshotFound, list_extents
+from workers.replication.stripes import ParityStripe, ReadRows, xor_into
 
 
 @dataclass(frozen=True)
-class Describe:
-    """A request for a covered rank's own description. The answer is ``Found``, then the bytes."""
+class ReadDescription:
+    """A request for a covered rank's own description. The answer is ``SnapshotFound``, then the bytes."""
 
-    address: Address
+    address: SectionAddress
 
 
 @dataclass(frozen=True)
 class RebuildStripe:
-    """A request for the bytes of a stripe between ``start`` and ``stop`` of the image. The answer is ``Found``, then the bytes.
+    """A request for the bytes of a stripe between ``start`` and ``stop`` of the image. The answer is ``SnapshotFound``, then the bytes.
 
     ``others``: where the own parts of the other covered ranks are, by rank."""
 
-    stripe: Stripe
+    stripe: ParityStripe
     start: int
     stop: int
-    others: Mapping[int, InboxAddress]
+    others: Mapping[int, PeerAddress]
 
 
 @dataclass(frozen=True)
 class ParitySource:
     """The own part of one rank. ``holders``: the nodes with its parity, by stripe. ``others``: as in ``RebuildStripe``."""
 
-    holders: tuple[InboxAddress, ...]
-    others: Mapping[int, InboxAddress]
+    holders: tuple[PeerAddress, ...]
+    others: Mapping[int, PeerAddress]
 
-    def header(self, address: Address) -> Header:
+    def header(self, address: SectionAddress) -> SlotHeader:
         return self._described(address)[0]
 
-    def _described(self, address: Address) -> tuple[Header, bytes]:
+    def _described(self, address: SectionAddress) -> tuple[SlotHeader, bytes]:
         """Return the header and the description. Every holder has them."""
         for holder in self.holders[1:]:
             with contextlib.suppress(StateError):
@@ -61,16 +61,16 @@ class ParitySource:
         return _ask_description(self.holders[0], address)
 
     @contextlib.contextmanager
-    def read(self, address: Address, start: int, size: int) -> Iterator[Fill]:
+    def read(self, address: SectionAddress, start: int, size: int) -> Iterator[BufferFiller]:
         header, description = self._described(address)
-        extents(header, Part.OWN, start, size)  # refuses a range outside the part
+        list_extents(header, SectionKind.OWN, start, size)  # refuses a range outside the part
         at, image = start, header.own_arrays
         with contextlib.ExitStack() as stack:
-            channels = [stack.enter_context(contextlib.closing(Channel.open(holder))) for holder in self.holders if start < image]
+            channels = [stack.enter_context(contextlib.closing(PeerChannel.open(holder))) for holder in self.holders if start < image]
             for number, channel in enumerate(channels):
-                channel.send(RebuildStripe(Stripe(header, number, len(channels)), start, min(start + size, image), self.others))
+                channel.send(RebuildStripe(ParityStripe(header, number, len(channels)), start, min(start + size, image), self.others))
             for channel in channels:
-                channel.receive(Found)
+                channel.receive(SnapshotFound)
 
             def fill(target: memoryview) -> None:
                 nonlocal at
@@ -84,75 +84,77 @@ class ParitySource:
             yield fill
 
 
-def _ask_description(holder: InboxAddress, address: Address) -> tuple[Header, bytes]:
-    with contextlib.closing(Channel.open(holder)) as channel:
-        channel.send(Describe(address))
-        header = channel.receive(Found).header
+def _ask_description(holder: PeerAddress, address: SectionAddress) -> tuple[SlotHeader, bytes]:
+    with contextlib.closing(PeerChannel.open(holder)) as channel:
+        channel.send(ReadDescription(address))
+        header = channel.receive(SnapshotFound).header
         return header, channel.receive_bytes(header.own_text)
 
 
-def serve_parity(port: Port, shm: Path) -> None:
+def serve_parity(port: PeerServer, shm: Path) -> None:
     """Let other nodes rebuild the ranks that the parity in ``shm`` covers."""
 
-    def describe(request: Describe, channel: Channel) -> None:
-        with _covering(shm, request.address) as (file, head, stripe):
+    def describe(request: ReadDescription, channel: PeerChannel) -> None:
+        with _open_covering_file(shm, request.address) as (file, head, stripe):
             if (description := read_description(file, head, stripe)) is None:
                 raise StateError(f"the parity of rank {stripe.header.rank} at step {head.step} is damaged")
-            channel.send(Found(stripe.header))
+            channel.send(SnapshotFound(stripe.header))
             channel.send_bytes(description)
 
-    def rebuild(request: RebuildStripe, channel: Channel) -> None:
+    def rebuild(request: RebuildStripe, channel: PeerChannel) -> None:
         lost = request.stripe
 
-        def fits(head: Head) -> bool:
+        def fits(head: ParityHeader) -> bool:
             return lost in head.stripes and all(stripe == lost or stripe.header.rank in request.others for stripe in head.stripes)
 
-        with _covering(shm, lost.address, fits) as (file, head, _), contextlib.ExitStack() as stack:
+        with _open_covering_file(shm, lost.address, fits) as (file, head, _), contextlib.ExitStack() as stack:
             spans = _spans(lost, request.start, request.stop)
             others = {s: stack.enter_context(_rows_of(s, list(spans), request.others[s.header.rank])) for s in head.stripes if s != lost}
-            channel.send(Found(lost.header))
+            channel.send(SnapshotFound(lost.header))
             _forward(file, spans, others, channel)
 
-    port.handle(Describe, describe)
+    port.handle(ReadDescription, describe)
     port.handle(RebuildStripe, rebuild)
 
 
 @contextlib.contextmanager
-def _covering(shm: Path, address: Address, fits: Callable[[Head], bool] = bool) -> Iterator[tuple[int, Head, Stripe]]:
+def _open_covering_file(
+    shm: Path, address: SectionAddress, fits: Callable[[ParityHeader], bool] = bool
+) -> Iterator[tuple[int, ParityHeader, ParityStripe]]:
     """Yield the open file that covers a part, its head, and the part's stripe."""
-    for _, file, head in parity_files(shm):
+    for _, file, head in iter_parity_files(shm):
         if head and fits(head) and (stripe := next((s for s in head.stripes if s.address == address), None)):
             yield file, head, stripe
             return
     raise StateError(f"this node has no parity for the {address.part} part of rank {address.rank} at step {address.step}")
 
 
-def _spans(stripe: Stripe, start: int, stop: int) -> dict[int, range]:
+def _spans(stripe: ParityStripe, start: int, stop: int) -> dict[int, range]:
     """Return by row which bytes of its block lie between ``start`` and ``stop`` of the image."""
     spans = {row: range(max(0, start - stripe.start(row)), min(stripe.size(row), stop - stripe.start(row))) for row in range(stripe.rows)}
     return {row: span for row, span in spans.items() if span}
 
 
 @contextlib.contextmanager
-def _rows_of(stripe: Stripe, rows: list[int], node: InboxAddress) -> Iterator[Channel]:
+def _rows_of(stripe: ParityStripe, rows: list[int], node: PeerAddress) -> Iterator[PeerChannel]:
     """Yield a channel on which the blocks of another covered rank arrive."""
     header = stripe.header
-    with contextlib.closing(Channel.open(node)) as channel:
+    with contextlib.closing(PeerChannel.open(node)) as channel:
         channel.send(ReadRows(stripe, rows, urgent=True))
-        if channel.receive(Found).header.own_xxh3 != header.own_xxh3:
+        if channel.receive(SnapshotFound).header.own_xxh3 != header.own_xxh3:
             raise StateError(f"the snapshot of rank {header.rank} at step {header.step} is not the one that parity covers")
         yield channel
 
 
-def _forward(file: int, spans: Mapping[int, range], others: Mapping[Stripe, Channel], channel: Channel) -> None:
+def _forward(file: int, spans: Mapping[int, range], others: Mapping[ParityStripe, PeerChannel], channel: PeerChannel) -> None:
     total, scratch = memoryview(bytearray(BLOCK)), memoryview(bytearray(BLOCK))
     for row, span in spans.items():
         blocks = [(source, scratch[:size]) for stripe, source in others.items() if (size := stripe.size(row))]
         if not blocks:
-            channel.send_file(file, row_at(row) + span.start, len(span))
+            channel.send_file(file, row_offset(row) + span.start, len(span))
             continue
-        os.preadv(file, [total], row_at(row))
+        os.preadv(file, [total], row_offset(row))
         for source, block in blocks:
             source.receive_into(block)
-            xor(total, block)
+            xor_into(total, block)
         channel.send_bytes(total[span.start : span.stop])

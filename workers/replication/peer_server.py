@@ -13,11 +13,11 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from keepstep.protocol.peer_address import InboxAddress, family_of
+from keepstep.protocol.peer_address import PeerAddress, address_family
 from keepstep.snapshot.writing.handshake import CALLER_ROLES, LISTENER_ROLE, NONCE, PROOF, RANK_GREETING, TOKEN_DIGITS, sign_nonces
 from keepstep.state.tree import StateError
-from workers.replication.channel import Channel
-from workers.system.background import in_thread
+from workers.replication.channel import PeerChannel
+from workers.system.background import run_in_thread
 
 TOKEN_S = 10.0  # for a new connection to prove itself
 MAX_STRANGERS = 256  # connections that have not done so yet; the oldest one gives way
@@ -27,19 +27,19 @@ ACCEPT_PAUSE_S = 0.1  # after an error such as too many open files
 T = TypeVar("T")
 
 
-class Port:
+class PeerServer:
     """Listens on a free port of ``host``. ``stream`` reads what a rank sends. Raises OSError."""
 
     def __init__(self, host: str, stream: Callable[[asyncio.StreamReader], Awaitable[None]]) -> None:
-        self._listener = socket.create_server((host, 0), family=family_of(host), backlog=BACKLOG)
+        self._listener = socket.create_server((host, 0), family=address_family(host), backlog=BACKLOG)
         self._listener.setblocking(False)
-        self.address = InboxAddress(host, self._listener.getsockname()[1], secrets.token_hex(TOKEN_DIGITS // 2))
+        self.address = PeerAddress(host, self._listener.getsockname()[1], secrets.token_hex(TOKEN_DIGITS // 2))
         self._stream = stream
-        self._handlers: dict[type[Any], Callable[[Any, Channel], None]] = {}
+        self._handlers: dict[type[Any], Callable[[Any, PeerChannel], None]] = {}
         self._callers: set[asyncio.Task[None]] = set()
         self._strangers: dict[socket.socket, None] = {}  # oldest first
 
-    def handle(self, kind: type[T], handler: Callable[[T, Channel], None]) -> None:
+    def handle(self, kind: type[T], handler: Callable[[T, PeerChannel], None]) -> None:
         """Answer the requests of a dataclass ``kind``, in a thread. Until it has sent anything, a handler may raise StateError."""
         self._handlers[kind] = handler
 
@@ -67,9 +67,9 @@ class Port:
                 with contextlib.closing(writer):
                     await self._stream(reader)
                 return
-            channel = Channel(connection.dup())  # the thread closes it, because it may outlive this task
+            channel = PeerChannel(connection.dup())  # the thread closes it, because it may outlive this task
             try:
-                await in_thread(self._answer, channel)
+                await run_in_thread(self._answer, channel)
             finally:
                 with contextlib.suppress(OSError):
                     connection.shutdown(socket.SHUT_RDWR)
@@ -87,7 +87,7 @@ class Port:
         finally:
             self._strangers.pop(connection, None)
 
-    def _answer(self, channel: Channel) -> None:
+    def _answer(self, channel: PeerChannel) -> None:
         with contextlib.closing(channel), contextlib.suppress(ConnectionError, StateError):
             while True:
                 request = channel.receive(*self._handlers)

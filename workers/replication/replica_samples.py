@@ -7,10 +7,10 @@ import json
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from keepstep.protocol.replicas import EARLY_STEPS, ArrayDigests, Occasion, RankDigests, ReplicaDigest, digest_bytes, group_ranks
+from keepstep.protocol.replicas import EARLY_STEPS, ArrayDigests, DigestOccasion, RankDigests, ReplicaDigest, digest_bytes, group_ranks
 from keepstep.protocol.sanitizing import sanitize
 from keepstep.protocol.verification import read_sketches
-from keepstep.snapshot.formats.slots import SLOTS, copy_path, map_slot, read_header, slot_path, view_of
+from keepstep.snapshot.formats.slots import SLOTS, copy_path, map_slot, read_header, slot_path, view_slot
 from keepstep.state.tree import StateError
 from keepstep.verification.sketch import split_sample
 
@@ -28,7 +28,7 @@ class ReplicaSamples:
                 for (generation, step), arrays in dict(_digest_samples(shm, rank)).items():
                     self.arrays[rank, step] = arrays
                     value, paths = (digest_bytes(json.dumps(each).encode()) for each in (arrays, list(arrays)))
-                    occasion = Occasion.FIRST_STEPS if step <= EARLY_STEPS[0] else Occasion.TRAINING
+                    occasion = DigestOccasion.FIRST_STEPS if step <= EARLY_STEPS[0] else DigestOccasion.TRAINING
                     found.append((ReplicaDigest(generation, step, value, occasion, fingerprinted=paths), rank))
         self.digests: RankDigests = group_ranks(found)
 
@@ -51,5 +51,5 @@ def _describe_shared(shm: Path, rank: int, generation: int, step: int) -> bytes:
         header = read_header(path)
         if header and header.complete and header.world_size > 1 and (header.generation, header.step) == (generation, step):
             with map_slot(path, header) as data:
-                return bytes(view_of(header, data).shared.text)
+                return bytes(view_slot(header, data).shared.text)
     return b""

@@ -24,26 +24,26 @@ import xxhash
 from pydantic import StringConstraints
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.peer_address import InboxAddress
-from keepstep.snapshot.formats.slots import Header, map_slot, view_of
+from keepstep.protocol.peer_address import PeerAddress
+from keepstep.snapshot.formats.slots import SlotHeader, map_slot, view_slot
 from keepstep.snapshot.reading.remote_shards import (
     DESCRIPTION,
     FRAME,
     SUMMARY,
-    Piece,
+    PieceRange,
     compared_paths,
-    copies_in,
-    describe,
-    described_tree,
-    frame_of,
-    own_parts,
-    socket_path,
+    describe_section,
+    frame_header,
+    index_local_sections,
+    list_copies,
+    parse_description,
+    short_socket_path,
 )
-from keepstep.snapshot.reading.resize_summary import summarize
+from keepstep.snapshot.reading.resize_summary import summarize_rank
 from keepstep.state.tree import StateError
-from workers.replication.channel import Channel
+from workers.replication.channel import PeerChannel
 from workers.replication.fetcher import RETRY_S, UNREACHABLE_S
-from workers.replication.peer_server import Port
+from workers.replication.peer_server import PeerServer
 
 DESCRIPTIONS = 64  # of old ranks; several new ranks may ask for one
 SUMMARIES = 8192  # every node asks for them
@@ -54,45 +54,45 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Kept:
-    """The copies of ``world_size`` old ranks in a folder of shared memory. As a request, its answer is ``Ranks``."""
+class ReshardCopies:
+    """The copies of ``world_size`` old ranks in a folder of shared memory. As a request, its answer is ``HeldRanks``."""
 
     folder: Annotated[str, StringConstraints(pattern=r"^\w[^/]*$")]
     world_size: int
 
 
 @dataclass(frozen=True)
-class Ranks:
+class HeldRanks:
     ranks: tuple[int, ...]
 
 
 @dataclass(frozen=True)
-class Pieces:
+class ReadPieces:
     """A request. The answer is a frame for each piece."""
 
-    kept: Kept
-    pieces: tuple[Piece, ...]
+    kept: ReshardCopies
+    pieces: tuple[PieceRange, ...]
 
 
-def serve_pieces(port: Port, shm: Path) -> None:
+def serve_pieces(port: PeerServer, shm: Path) -> None:
     """Let other nodes read what this one keeps."""
 
-    def files(kept: Kept) -> dict[int, tuple[Path, Header]]:
-        return own_parts(copies_in(shm, kept.folder, kept.world_size))
+    def files(kept: ReshardCopies) -> dict[int, tuple[Path, SlotHeader]]:
+        return index_local_sections(list_copies(shm, kept.folder, kept.world_size))
 
-    def answer(request: Pieces, channel: Channel) -> None:
+    def answer(request: ReadPieces, channel: PeerChannel) -> None:
         try:
-            for data in _verified(files(request.kept), request.pieces):
-                channel.send_bytes(frame_of(data))
+            for data in _read_verified_pieces(files(request.kept), request.pieces):
+                channel.send_bytes(frame_header(data))
                 channel.send_bytes(data)
         except (StateError, FileNotFoundError) as error:
             channel.send_bytes(_error_frame(error))
 
-    port.handle(Kept, lambda kept, channel: channel.send(Ranks(tuple(files(kept)))))
-    port.handle(Pieces, answer)
+    port.handle(ReshardCopies, lambda kept, channel: channel.send(HeldRanks(tuple(files(kept)))))
+    port.handle(ReadPieces, answer)
 
 
-def _verified(files: dict[int, tuple[Path, Header]], pieces: Sequence[Piece]) -> Iterator[bytes | memoryview]:
+def _read_verified_pieces(files: dict[int, tuple[Path, SlotHeader]], pieces: Sequence[PieceRange]) -> Iterator[bytes | memoryview]:
     for rank, its_pieces in groupby(pieces, lambda piece: piece[0]):
         if rank not in files:
             raise StateError(f"the copy of rank {rank} is gone")
@@ -105,30 +105,30 @@ def _verified(files: dict[int, tuple[Path, Header]], pieces: Sequence[Piece]) ->
                     summary = _summary(*files[rank])
                 yield summary
             else:
-                copy = copy or _Copy(*files[rank])
+                copy = copy or _OldRankCopy(*files[rank])
                 yield copy.read(*wanted)  # type: ignore[arg-type]
 
 
 @lru_cache(DESCRIPTIONS)
-def _description(path: Path, header: Header) -> bytes:
-    copy = _Copy(path, header)
+def _description(path: Path, header: SlotHeader) -> bytes:
+    copy = _OldRankCopy(path, header)
     for name in compared_paths(copy.part):
         copy.read(name, 0, len(copy.part.arrays[name]))
-    return describe(copy.part)
+    return describe_section(copy.part)
 
 
 @lru_cache(SUMMARIES)
-def _summary(path: Path, header: Header) -> bytes:
-    tree = described_tree(_description(path, header), None)
-    return json.dumps(summarize(header.rank, tree)[0], separators=(",", ":")).encode()
+def _summary(path: Path, header: SlotHeader) -> bytes:
+    tree = parse_description(_description(path, header), None)
+    return json.dumps(summarize_rank(header.rank, tree)[0], separators=(",", ":")).encode()
 
 
-class _Copy:
+class _OldRankCopy:
     """The own part of an old rank. It verifies each block at its first use. Raises StateError and OSError."""
 
-    def __init__(self, path: Path, header: Header) -> None:
+    def __init__(self, path: Path, header: SlotHeader) -> None:
         with map_slot(path, header) as data:
-            self.part = view_of(header, data).own
+            self.part = view_slot(header, data).own
         if xxhash.xxh3_64_intdigest(self.part.text) != header.own_xxh3:
             raise StateError(f"{self.part.name}: its description does not match its checksum")
         self._bytes(0, 8 + int.from_bytes(self._bytes(0, 8), "little"))  # which says where the arrays are
@@ -140,27 +140,27 @@ class _Copy:
         return self._bytes(first + start, size)
 
     def _bytes(self, start: int, size: int) -> memoryview:
-        if not self.part.range_is_sound(start, size):
+        if not self.part.is_range_valid(start, size):
             raise StateError(f"{self.part.name}: a block does not match its checksum")
         return self.part.image[start : start + size]
 
 
 def _error_frame(error: Exception) -> bytes:
     text = str(error).encode(errors="replace")
-    return frame_of(text, is_error=True) + text
+    return frame_header(text, is_error=True) + text
 
 
-class Relay:
+class PieceRelay:
     """Gets pieces from the ``holders`` for this node's ranks, until ``close``. Raises OSError."""
 
-    def __init__(self, shm: Path, holders: Sequence[InboxAddress], world_size: int) -> None:
+    def __init__(self, shm: Path, holders: Sequence[PeerAddress], world_size: int) -> None:
         self._holders = random.sample(holders, len(holders))  # or all nodes would ask the same one at once
         self._world_size = world_size
-        self._homes: dict[Kept, dict[int, tuple[InboxAddress, bytes]]] = {}  # by old rank: its node, the frame of its summary
+        self._homes: dict[ReshardCopies, dict[int, tuple[PeerAddress, bytes]]] = {}  # by old rank: its node, the frame of its summary
         self._lock, self._closed = threading.Lock(), threading.Event()
         self._listener = socket.socket(socket.AF_UNIX)
         NodeFiles(shm).pieces().unlink(missing_ok=True)
-        with socket_path(shm) as path:
+        with short_socket_path(shm) as path:
             self._listener.bind(path)
         self._listener.listen()
         threading.Thread(target=self._accept, daemon=True).start()
@@ -182,12 +182,12 @@ class Relay:
         with rank, rank.makefile("rb") as stream, contextlib.suppress(OSError, ValueError):
             folder, pieces = json.loads(stream.readline())
             try:
-                for frame in self._frames(Kept(folder, self._world_size), [tuple(piece) for piece in pieces]):
+                for frame in self._frames(ReshardCopies(folder, self._world_size), [tuple(piece) for piece in pieces]):
                     rank.sendall(frame, socket.MSG_NOSIGNAL)
             except StateError as error:
                 rank.sendall(_error_frame(error), socket.MSG_NOSIGNAL)
 
-    def _frames(self, kept: Kept, pieces: Sequence[Piece]) -> Iterator[bytes | memoryview]:
+    def _frames(self, kept: ReshardCopies, pieces: Sequence[PieceRange]) -> Iterator[bytes | memoryview]:
         with self._lock:
             if kept not in self._homes:
                 found = ((holder, each) for holder in self._holders for each in self._patiently(partial(_summaries, kept), holder))
@@ -201,12 +201,12 @@ class Relay:
             else:
                 yield from self._patiently(partial(_take, kept, list(run)[::-1]), holder)
 
-    def _patiently(self, ask: Callable[[Channel], Iterator[T]], holder: InboxAddress) -> Iterator[T]:
+    def _patiently(self, ask: Callable[[PeerChannel], Iterator[T]], holder: PeerAddress) -> Iterator[T]:
         """Ask again while the holder is unreachable. If its node is lost, the ranks should end for that reason, and not take the blame."""
         until = None
         while True:
             try:
-                with contextlib.closing(Channel.open(holder)) as channel:
+                with contextlib.closing(PeerChannel.open(holder)) as channel:
                     yield from ask(channel)
                 return
             except ConnectionError as error:
@@ -215,16 +215,16 @@ class Relay:
                     raise StateError(f"the node at {holder.host} cannot be reached: {error}") from error
 
 
-def _summaries(kept: Kept, channel: Channel) -> Iterator[tuple[int, bytes]]:
+def _summaries(kept: ReshardCopies, channel: PeerChannel) -> Iterator[tuple[int, bytes]]:
     """Yield each old rank that a node keeps, with the frame of its summary."""
     channel.send(kept)
-    ranks = channel.receive(Ranks).ranks
+    ranks = channel.receive(HeldRanks).ranks
     yield from zip(ranks, map(bytes, _take(kept, [(rank, *SUMMARY) for rank in reversed(ranks)], channel)), strict=True)
 
 
-def _take(kept: Kept, left: list[Piece], channel: Channel) -> Iterator[memoryview]:
+def _take(kept: ReshardCopies, left: list[PieceRange], channel: PeerChannel) -> Iterator[memoryview]:
     """Yield the frame of each piece in ``left``, from its end on, and remove that piece."""
-    channel.send(Pieces(kept, tuple(reversed(left))))
+    channel.send(ReadPieces(kept, tuple(reversed(left))))
     buffer = memoryview(bytearray(FRAME.size))
     while left:
         is_error, size, _ = FRAME.unpack(head := channel.receive_bytes(FRAME.size))

@@ -1,7 +1,7 @@
 """PURE: the rules of the rounds in which the agents of a job settle its safe step.
 ``keepstep.snapshot.writing.slot_rule`` has those of a rank.
 
-The root sends a ``Call`` down the tree, and gets one ``Answer`` for all nodes. So it decides only while every node is alive.
+The root sends a ``RoundRequest`` down the tree, and gets one ``RoundResponse`` for all nodes. So it decides only while every node is alive.
 
     collect: wait until each rank has a pending step    -> no step in common: raise ``next``, and collect again
     protect: wait until each node has parity of it      -> the step is safe; if it is damaged, collect again
@@ -15,9 +15,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from keepstep.protocol.round_files import Verdict
-from keepstep.snapshot.formats.slots import Header
-from keepstep.snapshot.writing.slot_rule import pending
+from keepstep.protocol.round_files import RoundVerdict
+from keepstep.snapshot.formats.slots import SlotHeader
+from keepstep.snapshot.writing.slot_rule import pending_step
 
 FAN_OUT = 32
 TRIES = 3  # to protect one step; a node that answers all of them did not fail the first one by dying
@@ -37,12 +37,12 @@ def children_of(position: int, nodes: int) -> range:
 
 
 @dataclass(frozen=True)
-class Call:
+class RoundRequest:
     """What the root wants. A node acts on the one with the highest ``number``, and may get it many times."""
 
     generation: int
     number: int
-    verdict: Verdict
+    verdict: RoundVerdict
     attempt: int = 0  # to protect ``verdict.agreed``, from 1; 0: collect
     protected: int = 0  # ``verdict.safe`` if it has parity, else 0
 
@@ -53,7 +53,7 @@ class Call:
 
 
 @dataclass(frozen=True)
-class Answer:
+class RoundResponse:
     """Of a node, or of all nodes below one."""
 
     waiting: bool = False  # ask again
@@ -63,26 +63,26 @@ class Answer:
     damaged: bool = False  # a snapshot is, which says nothing about the next step
 
 
-def oldest_usable(before: Verdict | None, verdict: Verdict, progress: int) -> int:
+def oldest_usable_step(before: RoundVerdict | None, verdict: RoundVerdict, progress: int) -> int:
     """Return the oldest pending step that a node may report. ``progress``: of its ranks, just after it gave them ``verdict``.
 
     Under the verdict ``before``, a rank may just have decided to overwrite an older one, which was not its pending step then."""
     return progress if before and before.first_pending < verdict.first_pending else 0
 
 
-def collected(ranks: Iterable[Sequence[Header]], verdict: Verdict, oldest: int) -> Answer:
+def collect_steps(ranks: Iterable[Sequence[SlotHeader]], verdict: RoundVerdict, oldest: int) -> RoundResponse:
     """Return a node's answer while the root collects. ``ranks``: the headers of each rank's slots."""
     answers = []
     for headers in ranks:
         restored = {h.step for h in headers if h.complete and h.large and h.step == verdict.next == verdict.safe}
-        steps = restored | {step for step in (pending(headers, verdict),) if step}
-        answers.append(Answer(not steps, frozenset(step for step in steps if step >= oldest)))
-    return merged(answers)
+        steps = restored | {step for step in (pending_step(headers, verdict),) if step}
+        answers.append(RoundResponse(not steps, frozenset(step for step in steps if step >= oldest)))
+    return merge_responses(answers)
 
 
-def merged(answers: Sequence[Answer]) -> Answer:
+def merge_responses(answers: Sequence[RoundResponse]) -> RoundResponse:
     steps = [answer.steps for answer in answers if answer.steps is not None]
-    return Answer(
+    return RoundResponse(
         any(answer.waiting for answer in answers),
         frozenset.intersection(*steps) if steps else None,
         max((answer.progress for answer in answers), default=0),
@@ -92,10 +92,10 @@ def merged(answers: Sequence[Answer]) -> Answer:
 
 
 @dataclass(frozen=True)
-class Root:
+class RoundState:
     """Times are monotonic seconds."""
 
-    call: Call
+    call: RoundRequest
     since: float = 0.0  # when it began to protect the agreed step
     misses: float = 0.0  # recent rounds without a common step
     problem: str | None = None  # why steps become safe without parity
@@ -103,53 +103,55 @@ class Root:
     retry_at: float = 0.0
 
     @classmethod
-    def first(cls, generation: int, restored: int) -> Root:
+    def first(cls, generation: int, restored: int) -> RoundState:
         """The first round may pick the restored step itself, because a new node lacks its parity."""
-        return cls(Call(generation, 1, Verdict(restored, restored, max(1, restored))))
+        return cls(RoundRequest(generation, 1, RoundVerdict(restored, restored, max(1, restored))))
 
 
-def decide(root: Root, answer: Answer, now: float) -> Root:
+def decide_round(root: RoundState, answer: RoundResponse, now: float) -> RoundState:
     """Return the state after all nodes have answered ``root.call``."""
     call, verdict = root.call, root.call.verdict
     if call.attempt:
-        return _protecting(root, answer, now)
+        return _decide_protecting(root, answer, now)
     if answer.waiting:
         return root
     if answer.steps:
-        root = _calling(replace(root, since=now), verdict=replace(verdict, agreed=max(answer.steps)), attempt=1)
-        return root if now >= root.retry_at else _safe(root, answer, protected=False)
+        root = _with_next_request(replace(root, since=now), verdict=replace(verdict, agreed=max(answer.steps)), attempt=1)
+        return root if now >= root.retry_at else _mark_safe(root, answer, protected=False)
     if verdict.next == verdict.safe:  # some node lacks the restored step
-        return _calling(root, verdict=replace(verdict, next=verdict.safe + 1))
+        return _with_next_request(root, verdict=replace(verdict, next=verdict.safe + 1))
     root = replace(root, misses=min(MAX_MISSES, root.misses + 1))
-    return _calling(root, verdict=replace(verdict, next=_ahead(root, answer)))
+    return _with_next_request(root, verdict=replace(verdict, next=_choose_future_step(root, answer)))
 
 
-def _protecting(root: Root, answer: Answer, now: float) -> Root:
+def _decide_protecting(root: RoundState, answer: RoundResponse, now: float) -> RoundState:
     if not answer.waiting and answer.problem is None:
-        return _safe(replace(root, problem=None, pause_s=0.0), answer, protected=True)
+        return _mark_safe(replace(root, problem=None, pause_s=0.0), answer, protected=True)
     if answer.waiting and now - root.since <= PATIENCE_S:
         return root
     if not answer.waiting and root.call.attempt < TRIES:
-        return _calling(root, attempt=root.call.attempt + 1)
+        return _with_next_request(root, attempt=root.call.attempt + 1)
     problem = answer.problem or f"the parity of one step took more than {PATIENCE_S:.0f} s. Check the network between the nodes"
     verdict = root.call.verdict
     if answer.damaged and root.problem is None and verdict.agreed > verdict.safe:  # only once: a bad slot would freeze the safe step
-        return _calling(replace(root, problem=problem), verdict=Verdict(verdict.safe, verdict.safe, _ahead(root, answer)), attempt=0)
+        return _with_next_request(
+            replace(root, problem=problem), verdict=RoundVerdict(verdict.safe, verdict.safe, _choose_future_step(root, answer)), attempt=0
+        )
     pause_s = 0.0 if answer.damaged else min(RETRY_MAX_S, max(RETRY_S, 2 * root.pause_s))
-    return _safe(replace(root, problem=problem, pause_s=pause_s, retry_at=now + pause_s), answer, protected=False)
+    return _mark_safe(replace(root, problem=problem, pause_s=pause_s, retry_at=now + pause_s), answer, protected=False)
 
 
-def _safe(root: Root, answer: Answer, protected: bool) -> Root:
+def _mark_safe(root: RoundState, answer: RoundResponse, protected: bool) -> RoundState:
     step, is_restored = root.call.verdict.agreed, root.call.verdict.agreed == root.call.verdict.safe
     root = replace(root, misses=max(0.0, root.misses - FORGIVEN))
-    verdict = Verdict(step, step, step + 1 if is_restored else _ahead(root, answer))
-    return _calling(root, verdict=verdict, attempt=0, protected=step if protected else 0)
+    verdict = RoundVerdict(step, step, step + 1 if is_restored else _choose_future_step(root, answer))
+    return _with_next_request(root, verdict=verdict, attempt=0, protected=step if protected else 0)
 
 
-def _ahead(root: Root, answer: Answer) -> int:
+def _choose_future_step(root: RoundState, answer: RoundResponse) -> int:
     """Return a step that no rank finishes before it sees the verdict. The margin doubles with each miss after the first."""
     return max(answer.progress, root.call.verdict.next, root.call.verdict.agreed) + 1 + int(2**root.misses / 4)
 
 
-def _calling(root: Root, **changes: Any) -> Root:
+def _with_next_request(root: RoundState, **changes: Any) -> RoundState:
     return replace(root, call=replace(root.call, number=root.call.number + 1, **changes))

@@ -16,17 +16,25 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.round_files import RoundFiles
-from keepstep.snapshot.formats.slots import Header, headers
-from keepstep.snapshot.writing.admission import check_room_for_parity
+from keepstep.snapshot.formats.slots import SlotHeader, iter_headers
+from keepstep.snapshot.writing.admission import check_parity_capacity
 from keepstep.state.tree import StateError
-from workers.replication.channel import Channel
-from workers.replication.parity import Damaged, Parity
-from workers.replication.peer_server import Port
-from workers.replication.round_rules import Answer, Call, Root, collected, decide, merged, oldest_usable
+from workers.replication.channel import PeerChannel
+from workers.replication.parity import DamagedStripeError, ParityWriter
+from workers.replication.peer_server import PeerServer
+from workers.replication.round_rules import (
+    RoundRequest,
+    RoundResponse,
+    RoundState,
+    collect_steps,
+    decide_round,
+    merge_responses,
+    oldest_usable_step,
+)
 from workers.system.background import start_thread
-from workers.system.descriptors import closing
+from workers.system.descriptors import closing_fd
 
 HOLD_S = 2.0  # a node answers after this long even without news, which shows that it is alive
 SILENCE_S = 10.0
@@ -40,45 +48,47 @@ STUCK = "No step has become safe for {:.0f} s, so a failure costs more steps tha
 
 
 @dataclass(frozen=True)
-class Begin:
+class BeginRounds:
     """Asks a parent for rounds. It has no answer: the sender repeats it until it is called."""
 
     generation: int
 
 
 @dataclass(frozen=True)
-class Seat:
+class RoundPosition:
     """A node's place in the rounds of one generation. ``restored``: the step from which that starts."""
 
     generation: int
     restored: int
     ranks: Sequence[int]
     world_size: int
-    parent: InboxAddress | None = None
-    children: Sequence[InboxAddress] = ()
+    parent: PeerAddress | None = None
+    children: Sequence[PeerAddress] = ()
     stripes: int = 0  # the number of other nodes in its parity group
 
 
-class Rounds:
+class RoundRunner:
     """Create it before the ranks restore. ``parity`` is None on a single node. Raises OSError.
 
     Its threads call ``progress`` for the newest step that a rank of this node has finished, and ``warn`` with a message for the user."""
 
-    def __init__(self, shm: Path, seat: Seat, parity: Parity | None, progress: Callable[[], int], warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, shm: Path, seat: RoundPosition, parity: ParityWriter | None, progress: Callable[[], int], warn: Callable[[str], None]
+    ) -> None:
         self._shm, self._seat, self._parity, self._progress, self._warn = shm, seat, parity, progress, warn
         self._files = RoundFiles(shm)
-        self.call: Call | None = None  # the newest one
+        self.call: RoundRequest | None = None  # the newest one
         self._oldest = 0  # pending step that counts for it
         self._news = threading.Condition()
         self._answering = threading.Lock()  # a parent that has lost patience calls again on a new connection
         self._ended = threading.Event()
-        self._channels: dict[InboxAddress, Channel] = {}
+        self._channels: dict[PeerAddress, PeerChannel] = {}
         self._protection: Future[None] | None = None  # of ``call.verdict.agreed``
         self._protecting = threading.Lock()  # the parity of a step that the root has given up may still be running
         self._held: list[int] = []  # steps that are being sent to a copy holder
         self._bell = self._files.install_bell()
         if any(header.complete and header.large for slots in self._headers() for header in slots):
-            self._files.publish(Root.first(seat.generation, seat.restored).call.verdict)  # ranks must hold the restored step
+            self._files.publish(RoundState.first(seat.generation, seat.restored).call.verdict)  # ranks must hold the restored step
             self._files.ring()  # it may lack parity
         start_thread(self._listen)
 
@@ -117,7 +127,7 @@ class Rounds:
             if self.call:
                 self._files.publish(self.call.verdict)
             if not self._files.has_bell:
-                with closing(self._files.install_bell()) as new, closing(os.dup(self._bell)) as old:
+                with closing_fd(self._files.install_bell()) as new, closing_fd(os.dup(self._bell)) as old:
                     os.dup2(new, self._bell, inheritable=False)
                     os.write(old, NO_RING)
 
@@ -135,16 +145,16 @@ class Rounds:
     def _ask_parent(self) -> None:
         assert self._seat.parent is not None
         while self.call is None and not self._ended.is_set():
-            with contextlib.suppress(ConnectionError), contextlib.closing(Channel.open(self._seat.parent, SILENCE_S)) as channel:
-                channel.send(Begin(self._seat.generation))
+            with contextlib.suppress(ConnectionError), contextlib.closing(PeerChannel.open(self._seat.parent, SILENCE_S)) as channel:
+                channel.send(BeginRounds(self._seat.generation))
             self._ended.wait(HOLD_S / 4)
 
-    def begin(self, request: Begin) -> None:
+    def begin(self, request: BeginRounds) -> None:
         if request.generation == self._seat.generation and not self._ended.is_set():
             self._files.ring()
 
     def _lead(self) -> None:
-        root, answered_at, warned = Root.first(self._seat.generation, self._seat.restored), time.monotonic(), set[str]()
+        root, answered_at, warned = RoundState.first(self._seat.generation, self._seat.restored), time.monotonic(), set[str]()
         while not self._ended.is_set():
             try:
                 answer = self.answer(root.call)
@@ -154,13 +164,13 @@ class Rounds:
                     self._warn(STUCK.format(STUCK_S, error))
                 self._ended.wait(PAUSE_S)
                 continue
-            root = decide(root, answer, answered_at := time.monotonic())
+            root = decide_round(root, answer, answered_at := time.monotonic())
             cause = "paused" if root.pause_s else "damaged"  # one damaged snapshot must not use up the warning for a lasting problem
             if root.problem and cause not in warned:
                 warned.add(cause)
                 self._warn(UNPROTECTED.format(root.problem))
 
-    def answer(self, call: Call) -> Answer:
+    def answer(self, call: RoundRequest) -> RoundResponse:
         """Act on ``call``, and return the answer of this node and all below it. Raises StateError if one of them gives none."""
         with self._answering:
             if call.generation != self._seat.generation or (self.call and call.number < self.call.number):
@@ -168,16 +178,16 @@ class Rounds:
             try:
                 for child in self._seat.children:
                     if child not in self._channels:
-                        self._channels[child] = Channel.open(child, SILENCE_S)
+                        self._channels[child] = PeerChannel.open(child, SILENCE_S)
                     self._channels[child].send(call)
-                answers = [self._own_answer(call), *(self._channels[child].receive(Answer) for child in self._seat.children)]
+                answers = [self._own_answer(call), *(self._channels[child].receive(RoundResponse) for child in self._seat.children)]
             except (OSError, StateError) as error:
                 while self._channels:
                     self._channels.popitem()[1].close()
                 raise StateError(str(error)) from error
-            return merged([*answers, Answer(progress=self._progress())])
+            return merge_responses([*answers, RoundResponse(progress=self._progress())])
 
-    def _own_answer(self, call: Call) -> Answer:
+    def _own_answer(self, call: RoundRequest) -> RoundResponse:
         if call != self.call:
             self._follow(call)
         with self._news:
@@ -189,12 +199,12 @@ class Rounds:
         if self._ended.is_set():
             raise StateError(f"generation {self._seat.generation} has ended")
 
-    def _follow(self, call: Call) -> None:
+    def _follow(self, call: RoundRequest) -> None:
         """Raises OSError, StateError."""
         with self._news:
             self._refuse_if_ended()
             self._files.publish(call.verdict)
-            self._oldest = oldest_usable(self.call.verdict if self.call else None, call.verdict, self._progress())
+            self._oldest = oldest_usable_step(self.call.verdict if self.call else None, call.verdict, self._progress())
             if self._parity and not call.attempt:
                 self._protection = None
                 self._parity.keep(call.parity_steps)
@@ -203,7 +213,7 @@ class Rounds:
                 self._protection.add_done_callback(self._wake)
             self.call = call
 
-    def _protect(self, parity: Parity, call: Call) -> None:
+    def _protect(self, parity: ParityWriter, call: RoundRequest) -> None:
         self._ended.wait(RETRY_PARITY_S if call.attempt > 1 else 0)
         with self._protecting:
             parity.free_removed()
@@ -215,39 +225,39 @@ class Rounds:
         ours = [header for slots in self._headers() for header in slots if header.complete and header.step == step]
         held = sum(file.stat().st_size for file in self._shm.glob(NodeFiles(self._shm).parity("*", "*").name))
         if (more := 2 * sum(header.own_bytes for header in ours) // self._seat.stripes - held) > held // 2:
-            check_room_for_parity(self._shm, {header.rank: header.end for header in ours}, more)
+            check_parity_capacity(self._shm, {header.rank: header.end for header in ours}, more)
 
     def _wake(self, _: object) -> None:
         with self._news:
             self._news.notify_all()
 
-    def _look(self, call: Call) -> Answer:
+    def _look(self, call: RoundRequest) -> RoundResponse:
         if not call.attempt:
-            return collected(self._headers(), call.verdict, self._oldest)
+            return collect_steps(self._headers(), call.verdict, self._oldest)
         if self._parity is None:
-            return Answer(waiting=0 < call.verdict.safe < call.verdict.agreed and call.verdict.safe in self._held)
+            return RoundResponse(waiting=0 < call.verdict.safe < call.verdict.agreed and call.verdict.safe in self._held)
         protection = self._protection
         if protection is None or not protection.done():
-            return Answer(waiting=True)
+            return RoundResponse(waiting=True)
         error = protection.exception()
-        return Answer(problem=(str(error) or type(error).__name__) if error else None, damaged=isinstance(error, Damaged))
+        return RoundResponse(problem=(str(error) or type(error).__name__) if error else None, damaged=isinstance(error, DamagedStripeError))
 
-    def _headers(self) -> list[list[Header]]:
+    def _headers(self) -> list[list[SlotHeader]]:
         seat = self._seat
-        return [[h for *_, h in headers(self._shm, [rank]) if h.world_size == seat.world_size] for rank in seat.ranks]
+        return [[h for *_, h in iter_headers(self._shm, [rank]) if h.world_size == seat.world_size] for rank in seat.ranks]
 
 
-def serve_rounds(port: Port, current: Callable[[], Rounds | None]) -> None:
+def serve_rounds(port: PeerServer, current: Callable[[], RoundRunner | None]) -> None:
     """Pass the requests of other nodes to the rounds of the current generation."""
 
-    def answer(call: Call, channel: Channel) -> None:
+    def answer(call: RoundRequest, channel: PeerChannel) -> None:
         if (rounds := current()) is None:
             raise StateError(f"generation {call.generation} has not started")
         channel.send(rounds.answer(call))
 
-    def begin(request: Begin, _: Channel) -> None:
+    def begin(request: BeginRounds, _: PeerChannel) -> None:
         if (rounds := current()) is not None:
             rounds.begin(request)
 
-    port.handle(Call, answer)
-    port.handle(Begin, begin)
+    port.handle(RoundRequest, answer)
+    port.handle(BeginRounds, begin)

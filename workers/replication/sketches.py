@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keepstep.protocol.node_files import MAX_FILE_BYTES, NodeFiles, read_rank_json
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.verification import DELIVERED_SLOT, SketchHeader, parse_sketch, read_sketches, write_sketch
-from keepstep.snapshot.formats.slots import Part
+from keepstep.snapshot.formats.slots import SectionKind
 from keepstep.state.tree import StateError
-from workers.replication.channel import Channel
-from workers.replication.peer_server import Port
-from workers.replication.sources import Address, MemorySource
+from workers.replication.channel import PeerChannel
+from workers.replication.peer_server import PeerServer
+from workers.replication.sources import MemorySource, SectionAddress
 
 SILENCE_S = 2.0  # a restart goes on without the sketch
 
@@ -34,7 +34,7 @@ class SketchFound:
 
 @dataclass(frozen=True)
 class _StageBoundary:
-    """The part of a rank's ``Handover`` that says at which step its newest stage began or ended."""
+    """The part of a rank's ``StageHandover`` that says at which step its newest stage began or ended."""
 
     step: int
     stopped_from: int | None = None
@@ -55,13 +55,13 @@ def _usable_headers(shm: Path, rank: int) -> Iterator[SketchHeader]:
         boundary = 0
     for step, sketch in read_sketches(shm, rank).items():
         with contextlib.suppress(StateError, OSError):
-            snapshot = MemorySource(shm).header(Address(step, sketch.header.world_size, rank, Part.OWN))
+            snapshot = MemorySource(shm).header(SectionAddress(step, sketch.header.world_size, rank, SectionKind.OWN))
             if step >= boundary and snapshot.generation == sketch.header.generation:
                 yield sketch.header
 
 
-def serve_sketches(port: Port, shm: Path) -> None:
-    def answer(request: ReadSketch, channel: Channel) -> None:
+def serve_sketches(port: PeerServer, shm: Path) -> None:
+    def answer(request: ReadSketch, channel: PeerChannel) -> None:
         sketch = read_sketches(shm, request.rank).get(request.base_step)
         data = sketch.pack() if sketch else b""
         channel.send(SketchFound(len(data)))
@@ -70,10 +70,10 @@ def serve_sketches(port: Port, shm: Path) -> None:
     port.handle(ReadSketch, answer)
 
 
-def fetch_sketch(shm: Path, request: ReadSketch, peers: Iterable[InboxAddress]) -> None:
+def fetch_sketch(shm: Path, request: ReadSketch, peers: Iterable[PeerAddress]) -> None:
     """Deliver a sketch from the first peer that has it, if any does. It blocks."""
     for peer in peers:
-        with contextlib.suppress(OSError, StateError), contextlib.closing(Channel.open(peer, SILENCE_S)) as channel:
+        with contextlib.suppress(OSError, StateError), contextlib.closing(PeerChannel.open(peer, SILENCE_S)) as channel:
             channel.send(request)
             size = channel.receive(SketchFound).size
             if 0 < size <= MAX_FILE_BYTES and (sketch := parse_sketch(channel.receive_bytes(size))):

@@ -13,42 +13,52 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from keepstep.protocol.peer_address import InboxAddress
-from keepstep.snapshot.formats.slots import COMPLETE, OWN_ONLY, PACKED_HEADER, SLOTS, Header, Part, copy_path, parse_header, slot_path
+from keepstep.protocol.peer_address import PeerAddress
+from keepstep.snapshot.formats.slots import (
+    COMPLETE,
+    OWN_ONLY,
+    PACKED_HEADER,
+    SLOTS,
+    SectionKind,
+    SlotHeader,
+    copy_path,
+    parse_header,
+    slot_path,
+)
 from keepstep.state.tree import StateError
-from workers.replication.channel import Channel
-from workers.replication.peer_server import Port
+from workers.replication.channel import PeerChannel
+from workers.replication.peer_server import PeerServer
 
-Fill = Callable[[memoryview], None]  # fills its argument with the next bytes of a range
+BufferFiller = Callable[[memoryview], None]  # fills its argument with the next bytes of a range
 
 
 @dataclass(frozen=True)
-class Address:
+class SectionAddress:
     """One part of a rank's snapshot. ``world_size``: the number of ranks that took it."""
 
     step: int
     world_size: int
     rank: int
-    part: Part
+    part: SectionKind
 
 
-class Source(Protocol):
+class SnapshotSource(Protocol):
     """Both methods raise StateError if the source lacks the bytes, and ConnectionError while it cannot be reached."""
 
-    def header(self, address: Address) -> Header:
+    def header(self, address: SectionAddress) -> SlotHeader:
         """Return the header of the snapshot, with the part's sizes and checksum."""
 
-    def read(self, address: Address, start: int, size: int) -> AbstractContextManager[Fill]:
+    def read(self, address: SectionAddress, start: int, size: int) -> AbstractContextManager[BufferFiller]:
         """Open a range of the part."""
 
 
-def size_of(header: Header, part: Part) -> int:
+def section_size(header: SlotHeader, part: SectionKind) -> int:
     return sum(section.stop - section.start for section in header.sections(part))
 
 
-def extents(header: Header, part: Part, start: int, size: int) -> list[tuple[int, int]]:
+def list_extents(header: SlotHeader, part: SectionKind, start: int, size: int) -> list[tuple[int, int]]:
     """Return (offset, size) of each piece of a slot file that holds the range. Raises StateError if it is outside the part."""
-    if not 0 <= start <= start + size <= size_of(header, part):
+    if not 0 <= start <= start + size <= section_size(header, part):
         raise StateError(f"the {part} part of rank {header.rank} at step {header.step} has no bytes {start} to {start + size}")
     found = []
     for section in header.sections(part):
@@ -65,14 +75,14 @@ class MemorySource:
 
     shm: Path
 
-    def header(self, address: Address) -> Header:
+    def header(self, address: SectionAddress) -> SlotHeader:
         with self.opened(address) as (_, header):
             return header
 
     @contextlib.contextmanager
-    def read(self, address: Address, start: int, size: int) -> Iterator[Fill]:
+    def read(self, address: SectionAddress, start: int, size: int) -> Iterator[BufferFiller]:
         with self.opened(address) as (file, header):
-            pieces = extents(header, address.part, start, size)
+            pieces = list_extents(header, address.part, start, size)
 
             def fill(target: memoryview) -> None:
                 while target:
@@ -85,9 +95,9 @@ class MemorySource:
             yield fill
 
     @contextlib.contextmanager
-    def opened(self, address: Address) -> Iterator[tuple[int, Header]]:
+    def opened(self, address: SectionAddress) -> Iterator[tuple[int, SlotHeader]]:
         """Yield the open file that has the part, and its header."""
-        states = (COMPLETE, OWN_ONLY) if address.part is Part.OWN else (COMPLETE,)
+        states = (COMPLETE, OWN_ONLY) if address.part is SectionKind.OWN else (COMPLETE,)
         wanted = (address.step, address.world_size, address.rank)
         for path in (*(slot_path(self.shm, address.rank, slot) for slot in range(SLOTS)), copy_path(self.shm, address.rank, address.step)):
             try:
@@ -103,62 +113,62 @@ class MemorySource:
 
 
 @dataclass(frozen=True)
-class Read:
-    """A request for a range. The answer is ``Found``, then the bytes."""
+class ReadRange:
+    """A request for a range. The answer is ``SnapshotFound``, then the bytes."""
 
-    address: Address
+    address: SectionAddress
     start: int
     size: int
 
 
 @dataclass(frozen=True)
-class Found:
-    header: Header
+class SnapshotFound:
+    header: SlotHeader
 
 
 @dataclass(frozen=True)
 class PeerSource:
     """The memory of the node at ``peer``. Each range has a connection of its own, so that all ranks move at once."""
 
-    peer: InboxAddress
+    peer: PeerAddress
 
-    def header(self, address: Address) -> Header:
-        with contextlib.closing(Channel.open(self.peer)) as channel:
-            channel.send(Read(address, 0, 0))
-            return channel.receive(Found).header
+    def header(self, address: SectionAddress) -> SlotHeader:
+        with contextlib.closing(PeerChannel.open(self.peer)) as channel:
+            channel.send(ReadRange(address, 0, 0))
+            return channel.receive(SnapshotFound).header
 
     @contextlib.contextmanager
-    def read(self, address: Address, start: int, size: int) -> Iterator[Fill]:
-        with contextlib.closing(Channel.open(self.peer)) as channel:
-            channel.send(Read(address, start, size))
-            channel.receive(Found)
+    def read(self, address: SectionAddress, start: int, size: int) -> Iterator[BufferFiller]:
+        with contextlib.closing(PeerChannel.open(self.peer)) as channel:
+            channel.send(ReadRange(address, start, size))
+            channel.receive(SnapshotFound)
             yield channel.receive_into
 
 
 @dataclass(frozen=True)
-class Replica:
+class ReplicaSource:
     """The snapshots of ``rank`` in ``source``, in place of those that are asked for. Equal local ranks have equal shared parts."""
 
-    source: Source
+    source: SnapshotSource
     rank: int
 
-    def header(self, address: Address) -> Header:
+    def header(self, address: SectionAddress) -> SlotHeader:
         return self.source.header(replace(address, rank=self.rank))
 
-    def read(self, address: Address, start: int, size: int) -> AbstractContextManager[Fill]:
+    def read(self, address: SectionAddress, start: int, size: int) -> AbstractContextManager[BufferFiller]:
         return self.source.read(replace(address, rank=self.rank), start, size)
 
 
-def serve(port: Port, memory: MemorySource) -> None:
+def serve_snapshots(port: PeerServer, memory: MemorySource) -> None:
     """Let other nodes read ``memory``."""
 
-    def answer(request: Read, channel: Channel) -> None:
+    def answer(request: ReadRange, channel: PeerChannel) -> None:
         with memory.opened(request.address) as (file, header):
-            pieces = extents(header, request.address.part, request.start, request.size)
+            pieces = list_extents(header, request.address.part, request.start, request.size)
             if any(offset + size > os.fstat(file).st_size for offset, size in pieces):  # a broken stream would be retried
                 raise StateError(f"the snapshot of rank {header.rank} at step {header.step} was truncated")
-            channel.send(Found(header))
+            channel.send(SnapshotFound(header))
             for offset, size in pieces:
                 channel.send_file(file, offset, size)
 
-    port.handle(Read, answer)
+    port.handle(ReadRange, answer)

@@ -13,25 +13,25 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.snapshot.formats.blocks import BLOCK, SUM
-from keepstep.snapshot.formats.slots import Header, Part
-from workers.replication.channel import Channel
-from workers.replication.peer_server import Port
-from workers.replication.sources import Address, Found, MemorySource, extents
+from keepstep.snapshot.formats.slots import SectionKind, SlotHeader
+from workers.replication.channel import PeerChannel
+from workers.replication.peer_server import PeerServer
+from workers.replication.sources import MemorySource, SectionAddress, SnapshotFound, list_extents
 
 NICENESS = 5  # a third of a rank's share of a full CPU; with less, a thread that holds the GIL would stall its agent
 
 
 @dataclass(frozen=True)
-class Stripe:
+class ParityStripe:
     """Stripe ``number`` of ``count`` of the own arrays in the snapshot with ``header``."""
 
-    header: Header
+    header: SlotHeader
     number: int
     count: int
 
     @property
-    def address(self) -> Address:
-        return Address(self.header.step, self.header.world_size, self.header.rank, Part.OWN)
+    def address(self) -> SectionAddress:
+        return SectionAddress(self.header.step, self.header.world_size, self.header.rank, SectionKind.OWN)
 
     @property
     def rows(self) -> int:
@@ -53,30 +53,35 @@ class Stripe:
 
 @dataclass(frozen=True)
 class ReadRows:
-    """A request for blocks of a stripe. The answer is ``Found``, then the blocks. ``urgent``: no rank trains until it is answered."""
+    """A request for blocks of a stripe.
 
-    stripe: Stripe
+    The answer is ``SnapshotFound``, then the blocks. ``urgent``: no rank trains until it is answered.
+    """
+
+    stripe: ParityStripe
     rows: Sequence[int]
     urgent: bool
 
 
-def serve_stripes(port: Port, memory: MemorySource) -> None:
+def serve_stripes(port: PeerServer, memory: MemorySource) -> None:
     """Let the other nodes of the group read stripes from ``memory``."""
 
-    def answer(request: ReadRows, channel: Channel) -> None:
+    def answer(request: ReadRows, channel: PeerChannel) -> None:
         stripe = request.stripe
         if not request.urgent:
-            give_way()
+            lower_thread_priority()
         with memory.opened(stripe.address) as (file, header):
-            blocks = [extents(header, Part.OWN, stripe.start(row), stripe.size(row))[0] for row in request.rows if stripe.size(row)]
-            channel.send(Found(header))
+            blocks = [
+                list_extents(header, SectionKind.OWN, stripe.start(row), stripe.size(row))[0] for row in request.rows if stripe.size(row)
+            ]
+            channel.send(SnapshotFound(header))
             for offset, size in blocks:
                 channel.send_file(file, offset, size)
 
     port.handle(ReadRows, answer)
 
 
-def xor(target: memoryview, other: memoryview) -> None:
+def xor_into(target: memoryview, other: memoryview) -> None:
     """XOR ``other`` into the start of ``target``, without the GIL."""
     import numpy as np  # imported late, because most agents never need it
 
@@ -84,7 +89,7 @@ def xor(target: memoryview, other: memoryview) -> None:
     np.bitwise_xor(into, np.frombuffer(other, np.uint8), out=into)
 
 
-def give_way() -> None:
+def lower_thread_priority() -> None:
     """Let training go before this thread, until it ends."""
     with contextlib.suppress(OSError):  # the process is even nicer
         os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from keepstep.state.tree import StateError
 from workers.contract.names import JOB
-from workers.system.descriptors import HANDLE, closing, mount_id, open_resolved, path_of
-from workers.system.file_rights import FileUser, file_rights_of, rights_are_chosen
+from workers.system.descriptors import HANDLE, closing_fd, descriptor_path, mount_id, open_resolved
+from workers.system.file_rights import FileUser, file_rights_of, has_chosen_rights
 
 # Takes a job's id. Returns None if the job has no Unix user. Raises OSError.
 UserLookup = Callable[[str], FileUser | None]
@@ -50,7 +50,7 @@ def find_root(path: Path) -> Path | None:
 @contextlib.contextmanager
 def enter_folder(root: Path, path: Path, *, cross_mounts: bool) -> Iterator[int]:
     """Yield a handle of ``path``, at or below ``root``. Meanwhile, this thread has the job's rights. Raises Untrusted, OSError."""
-    with closing(open_resolved(root)) as current, contextlib.ExitStack() as rights:
+    with closing_fd(open_resolved(root)) as current, contextlib.ExitStack() as rights:
         mount = None if cross_mounts else mount_id(current)
         for depth, name in enumerate(path.relative_to(root).parts):
             with _checked_handle(current, name, path, stat.S_IFDIR, mount) as folder:
@@ -69,7 +69,7 @@ def open_plain_file(folder: int, path: Path, flags: int, *, cross_mounts: bool) 
     mount = None if cross_mounts else mount_id(folder)
     with _checked_handle(folder, path.name, path, stat.S_IFREG, mount) as file:
         try:
-            return os.open(path_of(file), flags & ~os.O_CREAT | os.O_NONBLOCK)  # a job's lease on the file must not make us wait
+            return os.open(descriptor_path(file), flags & ~os.O_CREAT | os.O_NONBLOCK)  # a job's lease on the file must not make us wait
         except OSError as error:
             error.filename = str(path)
             raise
@@ -80,7 +80,7 @@ def _checked_handle(folder: int, name: str, path: Path, file_type: int, mount: i
     """Yield a handle of ``name`` on the way to ``path``, if it has this type and is on this mount."""
     if name == "..":
         raise Untrusted(f"{path} leads out of the job's folder")
-    with closing(os.open(name, HANDLE, dir_fd=folder)) as handle:
+    with closing_fd(os.open(name, HANDLE, dir_fd=folder)) as handle:
         found_type = stat.S_IFMT(os.fstat(handle).st_mode)
         if file_type == stat.S_IFDIR and found_type == stat.S_IFREG:
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
@@ -94,7 +94,7 @@ def _checked_handle(folder: int, name: str, path: Path, file_type: int, mount: i
 
 def _choose_user(job_folder: Path, parent: os.stat_result, owner: int) -> FileUser | None:
     """Return whose rights we need in a job's folder that belongs to ``owner``; None for our own. Raises OSError."""
-    if not _lookups or rights_are_chosen():
+    if not _lookups or has_chosen_rights():
         return None
     many_can_rename = bool(parent.st_mode & 0o022) and not parent.st_mode & stat.S_ISVTX
     if owner == parent.st_uid == os.geteuid() and not many_can_rename:

@@ -26,7 +26,7 @@ import xxhash
 from keepstep.state.tree import StateError
 from workers.storage.confinement import Untrusted as Untrusted
 from workers.storage.confinement import enter_folder, find_root, open_plain_file
-from workers.system.descriptors import path_of, remove_contents, remove_entry
+from workers.system.descriptors import descriptor_path, remove_contents, remove_entry
 from workers.system.disks import describe_full_disks
 from workers.system.memory_budget import MemoryBudget
 from workers.system.private_files import make_storage_folder
@@ -63,7 +63,7 @@ def open_folder(url: str) -> LocalFolder | RemoteFolder:
     return RemoteFolder(filesystem, prefix, url.rstrip("/"))
 
 
-def unusable(url: str) -> str | None:
+def find_url_problem(url: str) -> str | None:
     """Return why ``url`` cannot be a folder, with the remedy; None if this machine sees no problem."""
     path = local_path(url)
     if path is not None:
@@ -81,7 +81,7 @@ def unusable(url: str) -> str | None:
 
 
 @dataclass(frozen=True)
-class File:
+class StoredFile:
     """A file in a folder. ``inode`` survives renaming; it is None in storage without inodes."""
 
     name: str
@@ -131,15 +131,15 @@ class LocalFolder:
         above = self._parent()
         above.make()
         with above.entered() as folder:
-            make_storage_folder(path_of(folder) / self._path.name)
+            make_storage_folder(descriptor_path(folder) / self._path.name)
 
     def folders(self) -> list[str]:
         """Return the names of its subfolders; empty if it does not exist."""
         return sorted(self._list_names(self._budget(), only_folders=True))
 
-    def files(self) -> list[File]:
+    def files(self) -> list[StoredFile]:
         """Return its plain files; empty if it does not exist."""
-        return [File(name, info.st_size, info.st_ino) for name, info in self.entries(self._budget()) if stat.S_ISREG(info.st_mode)]
+        return [StoredFile(name, info.st_size, info.st_ino) for name, info in self.entries(self._budget()) if stat.S_ISREG(info.st_mode)]
 
     def _budget(self) -> MemoryBudget:
         return MemoryBudget(self.url, LISTING_BYTES) if find_root(self._path) else MemoryBudget(self.url)
@@ -152,7 +152,7 @@ class LocalFolder:
 
     def _list_names(self, budget: MemoryBudget, *, only_folders: bool = False) -> list[str]:
         names = []
-        with contextlib.suppress(FileNotFoundError), self.entered() as folder, os.scandir(path_of(folder)) as entries:
+        with contextlib.suppress(FileNotFoundError), self.entered() as folder, os.scandir(descriptor_path(folder)) as entries:
             for entry in entries:
                 if not only_folders or entry.is_dir(follow_symlinks=False):
                     budget.charge(entry.name)
@@ -216,7 +216,7 @@ class LocalFolder:
                         size += len(chunk)
                     os.fsync(file.fileno())
                 os.replace(part_name, name, src_dir_fd=folder, dst_dir_fd=folder)
-                sync_folder(path_of(folder))
+                sync_folder(descriptor_path(folder))
         except OSError as error:
             why = _why_full(self._path, error)  # while the partial file still takes its space
             with contextlib.suppress(OSError):
@@ -229,7 +229,7 @@ class LocalFolder:
             raise
         if is_new:
             with self._parent().entered() as parent:
-                sync_folder(path_of(parent))
+                sync_folder(descriptor_path(parent))
         return size, digest.hexdigest()
 
     def read(self, name: str) -> Iterator[bytes]:
@@ -242,7 +242,7 @@ class LocalFolder:
         """Remove a file, or a link but not its target. Does nothing if it does not exist."""
         with contextlib.suppress(FileNotFoundError), self.entered() as folder:
             os.unlink(self._check_name(name), dir_fd=folder)
-            sync_folder(path_of(folder))
+            sync_folder(descriptor_path(folder))
 
     def rename(self, name: str, new_name: str) -> None:
         """Rename an entry atomically. That replaces a file or an empty folder with the new name."""
@@ -289,14 +289,14 @@ class RemoteFolder:
     def folders(self) -> list[str]:
         return sorted(found.name for found in self._listed("directory"))
 
-    def files(self) -> list[File]:
+    def files(self) -> list[StoredFile]:
         return self._listed("file")
 
-    def _listed(self, kind: str) -> list[File]:
+    def _listed(self, kind: str) -> list[StoredFile]:
         self._fs.invalidate_cache()
         with contextlib.suppress(FileNotFoundError):
             entries = self._fs.ls(self._path, detail=True)
-            return [File(e["name"].rstrip("/").rsplit("/", 1)[-1], e["size"] or 0, None) for e in entries if e["type"] == kind]
+            return [StoredFile(e["name"].rstrip("/").rsplit("/", 1)[-1], e["size"] or 0, None) for e in entries if e["type"] == kind]
         return []
 
     def size(self, name: str) -> int | None:
@@ -335,7 +335,7 @@ class RemoteFolder:
         file: BinaryIO = self._fs.open(self._key(name), "rb", block_size=CHUNK)
         return file
 
-    def read_at_once(self, listed: File, limit: int) -> bytes:
+    def read_at_once(self, listed: StoredFile, limit: int) -> bytes:
         """Return at most ``limit`` bytes of a file with one request, so that it may be replaced meanwhile."""
         if listed.size == 0:  # S3 refuses a range of an empty object
             return b""
@@ -360,11 +360,11 @@ class RemoteFolder:
         return bool(self._fs.exists(self._path))
 
 
-class Readable(Protocol):
+class ReadableFolder(Protocol):
     def read(self, name: str) -> Iterator[bytes]: ...
 
 
-def read_small(folder: Readable, name: str, limit: int = 1 << 20) -> bytes:
+def read_small_file(folder: ReadableFolder, name: str, limit: int = 1 << 20) -> bytes:
     """Read a whole file. Raises StateError if it has more than ``limit`` bytes, OSError."""
     data = bytearray()
     for chunk in folder.read(name):

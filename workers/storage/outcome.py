@@ -17,8 +17,8 @@ from pydantic import TypeAdapter, ValidationError
 from keepstep.protocol.sanitizing import sanitize
 from keepstep.state.tree import StateError
 from workers.contract.messages import GroupReport, Outcome, RunEnded
-from workers.storage.folders import open_folder, read_small
-from workers.storage.owner import FolderOwner, check
+from workers.storage.folders import open_folder, read_small_file
+from workers.storage.owner import FolderOwner, check_ownership
 
 NAME = "outcome.json"
 LAST_REPORT, MAX_REPORT_BYTES = "last-report.json", 4 << 20
@@ -30,7 +30,7 @@ _LATEST = 1e11  # Unix seconds that still make a date
 
 def write_outcome(storage_url: str, ended: RunEnded) -> None:
     """Raises Fenced, OSError."""
-    check(storage_url, FolderOwner(ended.job_id, ended.attempt, ended.generation))
+    check_ownership(storage_url, FolderOwner(ended.job_id, ended.attempt, ended.generation))
     open_folder(storage_url).write(NAME, [_RUN_ENDED.dump_json(ended)])
 
 
@@ -40,7 +40,7 @@ def read_outcome(storage_url: str, job_id: str) -> RunEnded | None:
     if folder.size(NAME) is None:
         return None
     try:
-        ended = _RUN_ENDED.validate_json(read_small(folder, NAME))
+        ended = _RUN_ENDED.validate_json(read_small_file(folder, NAME))
     except (ValidationError, StateError):
         return None
     return ended if ended.job_id == job_id and ended.outcome in FINAL_OUTCOMES and 0 <= (ended.at or 0) < _LATEST else None
@@ -64,7 +64,7 @@ def read_last_report(storage_url: str, job_id: str, attempt: int) -> GroupReport
     try:
         if folder.size(LAST_REPORT) is None:
             return None
-        parsed = json.loads(read_small(folder, LAST_REPORT, MAX_REPORT_BYTES), object_hook=_with_number_keys)
+        parsed = json.loads(read_small_file(folder, LAST_REPORT, MAX_REPORT_BYTES), object_hook=_with_number_keys)
         report: GroupReport = sanitize(GroupReport, parsed, "report")[0]
     except (ValueError, RecursionError, StateError):
         return None

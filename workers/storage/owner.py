@@ -13,7 +13,7 @@ import json
 from dataclasses import asdict, dataclass
 
 from keepstep.state.tree import StateError
-from workers.storage.folders import open_folder, read_small
+from workers.storage.folders import open_folder, read_small_file
 
 OWNER = "owner.json"
 _NUMBER_LIMIT = 10**9  # of attempts and generations, as in the names of checkpoints
@@ -61,21 +61,21 @@ def read_owner(storage_url: str) -> FolderOwner | None:
     if folder.size(OWNER) is None:
         return None
     with contextlib.suppress(ValueError, TypeError, KeyError, OverflowError, RecursionError, StateError):
-        found = json.loads(read_small(folder, OWNER))
+        found = json.loads(read_small_file(folder, OWNER))
         owner = FolderOwner(str(found["job_id"]), int(found["attempt"]), int(found["generation"]))
         if max(abs(owner.attempt), abs(owner.generation)) < _NUMBER_LIMIT:
             return owner
     return None
 
 
-def claim(storage_url: str, owner: FolderOwner) -> None:
+def claim_ownership(storage_url: str, owner: FolderOwner) -> None:
     """Make ``owner`` the owner of the folder. Raises Fenced, OSError."""
-    held = check(storage_url, owner)
+    held = check_ownership(storage_url, owner)
     if held != owner:
         open_folder(storage_url).write(OWNER, [json.dumps(asdict(owner)).encode()])
 
 
-def check(storage_url: str, owner: FolderOwner) -> FolderOwner | None:
+def check_ownership(storage_url: str, owner: FolderOwner) -> FolderOwner | None:
     """Return the folder's owner; None if it has none. Raises Fenced if another job or a later generation owns it, OSError."""
     held = read_owner(storage_url)
     if held is None:

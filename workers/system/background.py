@@ -1,7 +1,8 @@
 """Calls that may never return, because storage, Ray or a file system does not answer.
 
 Each call runs in its own daemon thread. So a call that hangs blocks neither the event loop, nor other calls, nor the exit of the process.
-We cannot stop such a thread. It counts toward the limit of its ``Calls`` until it returns, and it must do no harm if it finishes late.
+We cannot stop such a thread. It counts toward the limit of its ``BoundedExecutor`` until it returns, and it must do no harm if it finishes
+late.
 
 Only ``api.http.threads`` has pools of its own: a request that could not begin in time must never run.
 """
@@ -37,7 +38,7 @@ def start_thread(function: Callable[..., T], *args: Any) -> futures.Future[T]:
 
 
 @contextmanager
-def looping(name: str, loop: Callable[[], None], stop: Callable[[], None], wait_s: float) -> Iterator[None]:
+def background_loop(name: str, loop: Callable[[], None], stop: Callable[[], None], wait_s: float) -> Iterator[None]:
     """Run ``loop`` in a thread. When the context ends, call ``stop`` and wait up to ``wait_s`` for the loop to return."""
     thread = threading.Thread(target=loop, name=f"keepstep-{name}", daemon=True)
     thread.start()
@@ -48,12 +49,12 @@ def looping(name: str, loop: Callable[[], None], stop: Callable[[], None], wait_
         thread.join(wait_s)
 
 
-async def in_thread(function: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:
+async def run_in_thread(function: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:
     """Return ``function(*args)`` without blocking the loop. Raises what it raises, and TimeoutError after ``limit_s`` seconds."""
     return await asyncio.wait_for(asyncio.wrap_future(start_thread(function, *args)), limit_s)
 
 
-class Calls:
+class BoundedExecutor:
     """Calls of one kind, at most ``most`` at a time."""
 
     def __init__(self, most: int = 64) -> None:

@@ -24,14 +24,14 @@ _MOUNT_ID_IN_ANSWER = struct.Struct("144xQ104x")
 
 
 @contextlib.contextmanager
-def closing(descriptor: int) -> Iterator[int]:
+def closing_fd(descriptor: int) -> Iterator[int]:
     try:
         yield descriptor
     finally:
         os.close(descriptor)
 
 
-def path_of(descriptor: int) -> Path:
+def descriptor_path(descriptor: int) -> Path:
     """Return a path that leads to the open file itself, whatever happens to its name."""
     return Path(f"/proc/self/fd/{descriptor}")
 
@@ -59,7 +59,7 @@ def _open_without_links(path: Path) -> int:
     folder = os.open("/", FOLDER_HANDLE)
     try:
         for name in path.parts[1:]:
-            with closing(folder) as parent:
+            with closing_fd(folder) as parent:
                 folder = os.open(name, FOLDER_HANDLE, dir_fd=parent)
     except OSError as error:
         error.filename = str(path)
@@ -68,7 +68,7 @@ def _open_without_links(path: Path) -> int:
 
 
 @dataclass
-class _Level:
+class _WalkLevel:
     """A folder on the way down. ``waiting``: the names in it that the walk has not visited."""
 
     name: str
@@ -82,8 +82,8 @@ def walk_bottom_up(top: int, list_names: Callable[[Path], list[str]] = os.listdi
     A job chooses the depth, so this uses neither recursion nor a descriptor per level. Raises OSError, also if a folder moves meanwhile.
     """
     mount = mount_id(top)
-    levels = [_Level("", os.fstat(top), list_names(path_of(top)))]
-    with closing(os.dup(top)) as current:
+    levels = [_WalkLevel("", os.fstat(top), list_names(descriptor_path(top)))]
+    with closing_fd(os.dup(top)) as current:
         while levels[-1].waiting or len(levels) > 1:
             if not levels[-1].waiting:
                 finished = levels.pop()
@@ -93,7 +93,7 @@ def walk_bottom_up(top: int, list_names: Callable[[Path], list[str]] = os.listdi
                 continue
             name = levels[-1].waiting.pop()
             if _move(current, name, mount):
-                levels.append(_Level(name, os.fstat(current), list_names(path_of(current))))
+                levels.append(_WalkLevel(name, os.fstat(current), list_names(descriptor_path(current))))
             else:
                 yield current, name
 
@@ -104,7 +104,7 @@ def _move(current: int, name: str, mount: int) -> bool:
         folder = os.open(name, FOLDER_HANDLE, dir_fd=current)
     except (FileNotFoundError, NotADirectoryError):
         return False
-    with closing(folder):
+    with closing_fd(folder):
         if mount_id(folder) != mount:
             return False
         os.dup2(folder, current, inheritable=False)
@@ -148,9 +148,9 @@ def change_owner(top: int, uid: int) -> None:
     previous = os.fstat(top).st_uid
     mount = mount_id(top)
     for folder, name in walk_bottom_up(top):
-        with contextlib.suppress(FileNotFoundError), closing(os.open(name, HANDLE, dir_fd=folder)) as entry:
+        with contextlib.suppress(FileNotFoundError), closing_fd(os.open(name, HANDLE, dir_fd=folder)) as entry:
             info = os.fstat(entry)
             linked_by_root = previous == 0 and info.st_nlink > 1 and not stat.S_ISDIR(info.st_mode)
             if info.st_uid == previous and not linked_by_root and mount_id(entry) == mount:
-                os.chown(path_of(entry), uid, -1)
-    os.chown(path_of(top), uid, -1)  # last, because it says that the rest is done
+                os.chown(descriptor_path(entry), uid, -1)
+    os.chown(descriptor_path(top), uid, -1)  # last, because it says that the rest is done

@@ -9,12 +9,12 @@ import contextlib
 import os
 from collections.abc import Iterable
 
-from workers.system.background import Calls
+from workers.system.background import BoundedExecutor
 
 ANSWER_S = 0.2
 LITTLE = 1 << 20  # bytes; of a small file system a hundredth
 FEW = 16  # files
-_looks = Calls()
+_looks = BoundedExecutor()
 
 
 def describe_full_disks(folders: Iterable[str]) -> str | None:

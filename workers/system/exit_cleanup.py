@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 
-from workers.system.processes import sweep
+from workers.system.processes import clean_up_group
 
 
 def sweep_at_exit(key: str) -> None:
@@ -20,4 +20,4 @@ def sweep_at_exit(key: str) -> None:
 
 if __name__ == "__main__" and os.fork() == 0:  # Ray ends the children of a worker with it
     sys.stdin.buffer.read()
-    sweep(sys.argv[1])
+    clean_up_group(sys.argv[1])

@@ -39,7 +39,7 @@ class FileUser:
         return cls(uid, account.pw_gid, tuple(os.getgrouplist(account.pw_name, account.pw_gid)))
 
 
-def rights_are_chosen() -> bool:
+def has_chosen_rights() -> bool:
     """Return whether this thread is inside ``file_rights_of``."""
     return getattr(_thread, "chosen", False)
 
@@ -51,7 +51,7 @@ def file_rights_of(user: FileUser | None) -> Iterator[None]:
     Never await or leave a generator suspended inside: other work would get these rights. Raises PermissionError if root cannot switch.
     """
     with contextlib.ExitStack() as undo:
-        if not rights_are_chosen():
+        if not has_chosen_rights():
             _thread.chosen = True
             undo.callback(setattr, _thread, "chosen", False)
             if user is not None and os.geteuid() == 0:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 
-from keepstep.system.cgroups import memory_groups
+from keepstep.system.cgroups import find_memory_cgroups
 from keepstep.system.process_tree import send_signal
 
 PREFIX = "keepstep-"  # then the node's mark
@@ -46,26 +46,26 @@ class LauncherCgroups:
     job: CgroupHandle
 
 
-def parent() -> Path | None:
+def find_parent_cgroup() -> Path | None:
     """Return the closest cgroup above this process whose children can have memory limits. In v2, that one has no processes itself."""
-    for folder in memory_groups(os.getpid()):
+    for folder in find_memory_cgroups(os.getpid()):
         with contextlib.suppress(OSError):
             if (folder / "memory.limit_in_bytes").exists() or "memory" in (folder / "cgroup.subtree_control").read_text().split():
                 return folder
     return None
 
 
-def problem() -> str | None:
+def find_cgroup_problem() -> str | None:
     """Return why this process cannot limit memory; None if it can."""
-    if (folder := parent()) is None:
+    if (folder := find_parent_cgroup()) is None:
         return "no cgroup with the memory controller is visible"
     return None if os.access(folder, os.W_OK) else f"{folder} is read-only"
 
 
 def limit_job(mark: str, limit_bytes: int, uid: int) -> LauncherCgroups:
     """Move this process into the cgroup of a node of a group. The limit includes its files in shared memory. Raises OSError."""
-    if (above := parent()) is None:
-        raise OSError(problem())
+    if (above := find_parent_cgroup()) is None:
+        raise OSError(find_cgroup_problem())
     job = _create(above / f"{PREFIX}{mark}", limit_bytes)
     job.add(os.getpid())
     return LauncherCgroups(_create(above / f"{WARM_PREFIX}{uid}", WARM_BYTES), job)
@@ -79,7 +79,7 @@ def _create(folder: Path, limit_bytes: int) -> CgroupHandle:
     return CgroupHandle(folder)
 
 
-def remove(folder: Path) -> None:
+def remove_cgroup(folder: Path) -> None:
     """Kill the processes of a cgroup and remove it, as far as possible."""
     deadline = time.monotonic() + REMOVE_S  # killed processes stay in it until their threads have ended
     while folder.exists() and time.monotonic() < deadline:
@@ -92,31 +92,31 @@ def remove(folder: Path) -> None:
 
 def warm_cgroups() -> dict[int, Path]:
     """Return the cgroups of warm launchers by uid. Empty unless we are root."""
-    above = parent() if os.geteuid() == 0 else None
+    above = find_parent_cgroup() if os.geteuid() == 0 else None
     return {} if above is None else {int(folder.suffix[1:]): folder for folder in above.glob(f"{WARM_PREFIX}*")}
 
 
 def expire_warm_cgroups(memory_is_short: bool) -> None:
     """End the warm launchers of users who had no job here for WARM_IDLE_S, or of all users if memory is short. Raises OSError."""
     busy = set()
-    for pid, _ in members():
+    for pid, _ in list_cgroup_processes():
         with contextlib.suppress(psutil.NoSuchProcess):
             busy.add(psutil.Process(pid).uids().real)
     for uid, folder in warm_cgroups().items():
         if uid in busy:
             os.utime(folder)
         if memory_is_short or time.time() - folder.stat().st_mtime > WARM_IDLE_S:
-            remove(folder)
+            remove_cgroup(folder)
 
 
-def existing() -> dict[str, Path]:
+def list_job_cgroups() -> dict[str, Path]:
     """Return the cgroups of jobs by mark. Empty unless we are root."""
-    above = parent() if os.geteuid() == 0 else None
+    above = find_parent_cgroup() if os.geteuid() == 0 else None
     return {} if above is None else {folder.name.removeprefix(PREFIX): folder for folder in above.glob(f"{PREFIX}job-*")}
 
 
-def members() -> Iterator[tuple[int, str]]:
+def list_cgroup_processes() -> Iterator[tuple[int, str]]:
     """Yield the pid and the mark of each process in the cgroup of a job."""
-    for mark, folder in existing().items():
+    for mark, folder in list_job_cgroups().items():
         with contextlib.suppress(OSError):
             yield from ((int(pid), mark) for pid in (folder / PROCESSES).read_text().split())

@@ -24,7 +24,7 @@ def cleanup_site(raw: Mapping[str, Any]) -> str:
     return LOOPBACK if raw["NodeManagerAddress"] == LOOPBACK else f"{raw['NodeName']} ({raw['NodeID'][:12]})"
 
 
-def living_sites() -> dict[str, str]:
+def list_cleanup_sites() -> dict[str, str]:
     """Return the id of a living node for each ``cleanup_site``."""
     import ray
 

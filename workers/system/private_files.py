@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from keepstep.protocol.node_files import write_whole
+from keepstep.protocol.node_files import write_atomically
 
 OTHERS, STRANGERS = 0o077, 0o007  # all but the owner; all but the owner and the group
 ROOTS_PREFIX = "keepstep-0"  # of root's folders in /dev/shm, /tmp and /var/tmp
@@ -24,14 +24,14 @@ SQUASHED_ROOT = 65534  # whom NFS makes the owner of root's files
 _AT_FDCWD, _RENAME_NOREPLACE, _RENAME_EXCHANGE = -100, 1, 2  # from renameat2(2), which Python does not offer
 
 
-def private_file(path: str, flags: int) -> int:
+def private_opener(path: str, flags: int) -> int:
     """An ``opener`` for ``open`` that makes new files readable only by their owner."""
     return os.open(path, flags, 0o600)
 
 
 def replace_private(path: Path, content: bytes) -> None:
     """Replace a file in a private folder atomically and durably. Only its owner can read it. Raises OSError."""
-    write_whole(path, content, draft=path.with_name(f"{path.name}.tmp"), mode=0o600, fsync=True)
+    write_atomically(path, content, draft=path.with_name(f"{path.name}.tmp"), mode=0o600, fsync=True)
     folder = os.open(path.parent, os.O_RDONLY)
     try:
         with suppress(OSError):  # not every file system can sync a folder
@@ -43,7 +43,7 @@ def replace_private(path: Path, content: bytes) -> None:
 @contextlib.contextmanager
 def lock_file(path: Path) -> Iterator[bool]:
     """Lock ``path`` until the context ends, and create it if needed. Yield False at once if another process holds the lock."""
-    with open(path, "a+b", opener=private_file) as file:
+    with open(path, "a+b", opener=private_opener) as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -114,7 +114,7 @@ def ownership_problem(folder: Path) -> tuple[str, str] | None:
 
 
 def _explain_ownership(folder: Path) -> tuple[str, str]:
-    what = "is not a folder" if is_own(folder) else f"belongs to {owner(folder)}"
+    what = "is not a folder" if is_own(folder) else f"belongs to {describe_owner(folder)}"
     return f"{folder} {what}, so KeepStep cannot keep private files there", f"run `sudo rm -r {folder}`"
 
 
@@ -127,7 +127,7 @@ def explain_planted(job_folder: Path) -> str | None:
     if opened := [folder for folder in (above, *above.parents) if folder.stat().st_mode & 0o002]:
         for folder in (job_folder, above) if above in opened else (job_folder,):
             if folder.lstat().st_uid not in trusted:
-                return f"all users can write in {opened[0]}, and {folder} belongs to {owner(folder)}"
+                return f"all users can write in {opened[0]}, and {folder} belongs to {describe_owner(folder)}"
     return None
 
 
@@ -137,26 +137,26 @@ def make_storage_folder(folder: Path) -> None:
         return
     make_storage_folder(folder.parent)
     try:
-        folder.mkdir(mode=0o770 if _shared(folder.parent) else 0o700)  # a chmod by a user outside the group would clear setgid
+        folder.mkdir(mode=0o770 if _is_group_shared(folder.parent) else 0o700)  # a chmod by a user outside the group would clear setgid
     except FileExistsError:
         if not folder.is_dir():
             raise
     else:
-        if _shared(folder.parent):  # regardless of the umask; some file systems have no permissions and refuse chmod
-            permit(folder, folder.stat().st_mode | 0o070)
+        if _is_group_shared(folder.parent):  # regardless of the umask; some file systems have no permissions and refuse chmod
+            ensure_mode(folder, folder.stat().st_mode | 0o070)
 
 
 def restricted_mode(folder: Path) -> int:
     """Return the mode that ``make_storage_folder`` would have given an existing folder. Raises OSError."""
-    return folder.stat().st_mode & ~OTHERS | (0o070 if _shared(folder.parent) else 0)
+    return folder.stat().st_mode & ~OTHERS | (0o070 if _is_group_shared(folder.parent) else 0)
 
 
-def _shared(folder: Path) -> bool:
+def _is_group_shared(folder: Path) -> bool:
     """Return whether the folder's group can write there but others cannot. That is never the default, so its owner chose it."""
     return folder.stat().st_mode & 0o022 == 0o020
 
 
-def permit(folder: Path, mode: int) -> None:
+def ensure_mode(folder: Path, mode: int) -> None:
     """Set a mode, unless it is set already. Raises OSError."""
     if folder.stat().st_mode != mode:
         folder.chmod(stat.S_IMODE(mode))
@@ -175,7 +175,7 @@ def is_own_folder(path: Path) -> bool:
     return is_own(path) and stat.S_ISDIR(path.lstat().st_mode)
 
 
-def owner(path: Path) -> str:
+def describe_owner(path: Path) -> str:
     uid = path.lstat().st_uid
     try:
         return f"user {pwd.getpwuid(uid).pw_name}"
@@ -192,13 +192,13 @@ def remove_own(path: Path) -> None:
             path.unlink()
 
 
-def is_open(path: Path, to: int = OTHERS) -> bool:
+def is_accessible(path: Path, to: int = OTHERS) -> bool:
     """Return whether other users can reach ``path`` and have any permission on it. ``to``: OTHERS or STRANGERS."""
     path = path.resolve()
     return bool(path.stat().st_mode & to) and all(above.stat().st_mode & to & 0o111 for above in path.parents)
 
 
-def unsafe_above(path: Path) -> Path | None:
+def find_unsafe_parent(path: Path) -> Path | None:
     """Return a folder above ``path`` where every user can rename, and so replace, other users' folders; None if there is none."""
     writable = (above for above in path.resolve().parents if above.stat().st_mode & (0o002 | stat.S_ISVTX) == 0o002)
-    return next((above for above in writable if is_open(above, STRANGERS)), None)
+    return next((above for above in writable if is_accessible(above, STRANGERS)), None)

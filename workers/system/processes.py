@@ -25,7 +25,7 @@ from workers.contract.names import JOB
 from workers.system import memory_limits
 from workers.system.file_rights import FileUser, file_rights_of
 from workers.system.private_files import is_own_folder, make_private, remove_own
-from workers.system.unix_users import of_other_users, own, remove_as
+from workers.system.unix_users import list_user_folders, remove_as_user, user_folder
 
 MARK = "KEEPSTEP_GROUP"
 AGENT_MARK = "KEEPSTEP_AGENT_PID"  # leads from a process to its agent, which need not be an ancestor
@@ -57,14 +57,14 @@ def node_mark(key: str, index: int, owner: str) -> str:
 
 def temporary_folder(mark: str) -> Path:
     """Return the folder for temporary files of a node. Its name is short because Unix socket paths end at 107 bytes."""
-    return own(TMP) / blake2b(os.fsencode(mark), digest_size=4).hexdigest()
+    return user_folder(TMP) / blake2b(os.fsencode(mark), digest_size=4).hexdigest()
 
 
 def container_folder(job: str) -> Path:
     """Return the folder for a job's warm launchers in containers. They end with it, when nothing else of the job is left on this machine.
 
     A running container gets no new mounts, so the temporary files of all attempts are in there too."""
-    return own(TMP) / f"{CONTAINER_PREFIX}{blake2b(os.fsencode(job), digest_size=5).hexdigest()}"
+    return user_folder(TMP) / f"{CONTAINER_PREFIX}{blake2b(os.fsencode(job), digest_size=5).hexdigest()}"
 
 
 def container_temporary_folder(mark: str) -> Path:
@@ -76,21 +76,21 @@ def make_folders(mark: str) -> None:
     """Make a node's folders in shared memory and for temporary files. A link beside the second one carries the node's mark.
 
     Raises OSError, with a remedy if another user owns the folder."""
-    for root, folder in ((own(SHM), own(SHM) / mark), (own(TMP), temporary_folder(mark))):
+    for root, folder in ((user_folder(SHM), user_folder(SHM) / mark), (user_folder(TMP), temporary_folder(mark))):
         make_private(root)
         folder.mkdir(exist_ok=True, mode=0o700)
     with contextlib.suppress(FileExistsError):
-        (own(TMP) / mark).symlink_to(temporary_folder(mark).name)
+        (user_folder(TMP) / mark).symlink_to(temporary_folder(mark).name)
 
 
 def record_group(mark: str) -> None:
-    """As root, note a node of a group where its Unix user cannot write. It is a leftover until ``sweep``. Raises OSError."""
+    """As root, note a node of a group where its Unix user cannot write. It is a leftover until ``clean_up_group``. Raises OSError."""
     for root in (SHM, TMP):  # snapshots outlive the private /tmp of a systemd unit
         make_private(root)
         (root / mark).mkdir(exist_ok=True)
 
 
-def group_processes(key: str) -> list[int]:
+def list_group_processes(key: str) -> list[int]:
     """Return the pids of all living processes of a group ``<job>.<attempt>``, or of one of its nodes, except this process."""
     return sorted({pid for pid, mark in _marks() if pid != os.getpid() and _belongs(mark, key)})
 
@@ -101,7 +101,7 @@ def _belongs(mark: str, key: str) -> bool:
 
 def _marks() -> Iterator[tuple[int, str]]:
     """Yield the pid and the mark of each process that has one. A process can clear its environment, but not leave its cgroup."""
-    yield from memory_limits.members()
+    yield from memory_limits.list_cgroup_processes()
     for pid in filter(str.isdigit, os.listdir("/proc")):
         if (mark := read_variable(int(pid), MARK)) is not None:
             yield int(pid), mark
@@ -145,7 +145,7 @@ def inodes_being_written(pids: Sequence[int]) -> dict[int, Path]:
 def end_group(key: str, wait_s: float = 5.0) -> list[int]:
     """Send SIGKILL to all processes of a group until none is left. Returns the pids that are still alive after ``wait_s`` seconds."""
     deadline = time.monotonic() + wait_s
-    while left := group_processes(key) or _search_again(key):
+    while left := list_group_processes(key) or _search_again(key):
         if time.monotonic() > deadline:
             return left
         for pid in left:
@@ -157,7 +157,7 @@ def end_group(key: str, wait_s: float = 5.0) -> list[int]:
 def _search_again(key: str) -> list[int]:
     """Search once more: a process in the middle of an exec briefly shows no environment."""
     time.sleep(0.005)
-    return group_processes(key)
+    return list_group_processes(key)
 
 
 def remove_folders(key: str, keep_snapshots: bool = False) -> None:
@@ -170,9 +170,9 @@ def remove_folders(key: str, keep_snapshots: bool = False) -> None:
     deadline = time.monotonic() + REMOVE_TIMEOUT_S
     job = key.partition(".")[0]
     ours = re.fullmatch(JOB, job) is not None  # a shorter name could match files of others
-    for left in SHARED.glob(f"*{job}*") if ours and not group_processes(job) else ():
+    for left in SHARED.glob(f"*{job}*") if ours and not list_group_processes(job) else ():
         remove_own(left)
-    roots = [root for root in _roots() if not (keep_snapshots and root == own(SHM))]
+    roots = [root for root in _roots() if not (keep_snapshots and root == user_folder(SHM))]
     while found := [one for root in roots for one in (root / key, *root.glob(f"{key}[.@]*")) if one.exists() or one.is_symlink()]:
         for folder in found:
             if folder.is_symlink():
@@ -185,33 +185,33 @@ def remove_folders(key: str, keep_snapshots: bool = False) -> None:
         time.sleep(0.005)
     if not any(any(root.glob(f"{job}.*")) for root in _roots()):
         remove_home(job)
-        if is_own_folder(own(TMP)):
+        if is_own_folder(user_folder(TMP)):
             remove_own(container_folder(job))
 
 
 def remove_home(key: str) -> None:
     """Remove the working directory of a job with an object store. All its nodes on this machine share it. ``key`` begins with its id."""
-    if re.fullmatch(JOB, job := key.partition(".")[0]) and is_own_folder(own(USERS_TMP)):
-        remove_own(own(USERS_TMP) / job)
+    if re.fullmatch(JOB, job := key.partition(".")[0]) and is_own_folder(user_folder(USERS_TMP)):
+        remove_own(user_folder(USERS_TMP) / job)
 
 
 def _roots() -> list[Path]:
     """Return the folders that contain those of all groups, if they are ours. They stay when empty: another user could take a free name."""
-    return [root for root in (own(SHM), own(TMP)) if is_own_folder(root)]
+    return [root for root in (user_folder(SHM), user_folder(TMP)) if is_own_folder(root)]
 
 
 def _remove_isolated(key: str, keep_snapshots: bool) -> None:
     """As root, remove what the groups of Unix users have left. Each user removes its own files, so its links cannot mislead root."""
-    for folder in (folder for mark, folder in memory_limits.existing().items() if _belongs(mark, key)):
-        memory_limits.remove(folder)
+    for folder in (folder for mark, folder in memory_limits.list_job_cgroups().items() if _belongs(mark, key)):
+        memory_limits.remove_cgroup(folder)
     job = key.partition(".")[0]
-    is_over = re.fullmatch(JOB, job) is not None and not group_processes(job) and not keep_snapshots
-    in_memory = {} if keep_snapshots else of_other_users(SHM)
-    for root, uid in (in_memory | of_other_users(TMP) | of_other_users(USERS_TMP)).items():
+    is_over = re.fullmatch(JOB, job) is not None and not list_group_processes(job) and not keep_snapshots
+    in_memory = {} if keep_snapshots else list_user_folders(SHM)
+    for root, uid in (in_memory | list_user_folders(TMP) | list_user_folders(USERS_TMP)).items():
         with contextlib.suppress(OSError):  # the user can replace its folder at any moment
             marks = list(root.glob(f"{key}[.@]*"))
             paths = [*marks, *(root / temporary_folder(mark.name).name for mark in marks)]
-            remove_as(uid, [*paths, root / job, *SHARED.glob(f"*{job}*")] if is_over else paths)
+            remove_as_user(uid, [*paths, root / job, *SHARED.glob(f"*{job}*")] if is_over else paths)
 
 
 def leftover_groups(owner: str) -> set[str]:
@@ -220,7 +220,7 @@ def leftover_groups(owner: str) -> set[str]:
     A job cannot start while it has leftovers. So the folders and processes of other users do not count: they could name any job."""
     names = [folder.name for root in _roots() for folder in root.glob("job-*")]
     names += [mark for pid, mark in _marks() if _is_own_process(pid)]
-    names += memory_limits.existing()
+    names += memory_limits.list_job_cgroups()
     return {match[1] for name in names if (match := _NODE_MARK.fullmatch(name)) and match[2] == owner}
 
 
@@ -231,7 +231,7 @@ def _is_own_process(pid: int) -> bool:
     return False
 
 
-def sweep(key: str, keep_snapshots: bool = False) -> list[int]:
+def clean_up_group(key: str, keep_snapshots: bool = False) -> list[int]:
     """End a group's processes on this machine and remove its folders. Returns the pids that did not end."""
     left = end_group(key)
     remove_folders(key, keep_snapshots)
@@ -240,5 +240,5 @@ def sweep(key: str, keep_snapshots: bool = False) -> list[int]:
 
 
 def clean_up_groups(keys: Sequence[str], keep_snapshots: bool = False) -> dict[str, list[int]]:
-    """Call ``sweep`` for each group, in this order."""
-    return {key: sweep(key, keep_snapshots) for key in keys}
+    """Call ``clean_up_group`` for each group, in this order."""
+    return {key: clean_up_group(key, keep_snapshots) for key in keys}

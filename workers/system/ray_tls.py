@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from workers.system.private_files import private_file
+from workers.system.private_files import private_opener
 from workers.system.ray_token import derive_key, is_token_required, read_token
 
 USE_TLS = "RAY_USE_TLS"
@@ -54,7 +54,7 @@ def uses_derived_authority() -> bool:
     return trusted[-1].public_key() == _authority_key(read_token()).public_key()
 
 
-def own_hosts() -> set[str]:
+def list_local_hosts() -> set[str]:
     """Return the names and addresses of this machine."""
     hosts = {*LOOPBACK_HOSTS, socket.gethostname()}
     for addresses in psutil.net_if_addrs().values():
@@ -84,7 +84,7 @@ def issue_pem(token: str, hosts: Iterable[str] = ()) -> bytes:
 def write_pem(path: Path, pem: bytes) -> Path:
     """Store a PEM file that only this user can read. Return its absolute path. Raises OSError."""
     path.unlink(missing_ok=True)
-    with open(path, "xb", opener=private_file) as file:
+    with open(path, "xb", opener=private_opener) as file:
         file.write(pem)
     return path.absolute()
 
@@ -97,7 +97,7 @@ def hold_pem(pem: bytes) -> Path:
     return Path(f"/proc/self/fd/{descriptor}")
 
 
-def variables_for(pem_path: Path) -> dict[str, str]:
+def tls_variables(pem_path: Path) -> dict[str, str]:
     """Return the environment that makes Ray use this PEM file."""
     return {USE_TLS: "1"} | dict.fromkeys(FILE_VARIABLES, str(pem_path))
 
@@ -108,7 +108,7 @@ def use_client_certificate(token: str) -> None:
     Call this before the worker makes calls or receives an actor's handle: Ray's settings have no lock."""
     from ray._raylet import Config  # type: ignore[attr-defined]
 
-    os.environ.update(variables_for(hold_pem(issue_pem(token))))
+    os.environ.update(tls_variables(hold_pem(issue_pem(token))))
     Config.initialize("")  # reads the environment again
 
 

@@ -20,8 +20,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from keepstep.common.validation.secret_detection import exposed
-from workers.system.descriptors import FOLDER_HANDLE, change_owner, closing
+from keepstep.common.validation.secret_detection import find_secrets
+from workers.system.descriptors import FOLDER_HANDLE, change_owner, closing_fd
 from workers.system.ray_token import TOKEN, TOKEN_FILE, find_token_file, is_token_required
 
 PR_SET_DUMPABLE = 4
@@ -30,9 +30,24 @@ RESERVED_GROUP = 65535  # no account has it, so no user can attach a debugger to
 REMOVE_S = 10.0
 JOBS_HOME = "KEEPSTEP_JOBS_HOME"  # HOME of the job's processes
 OF_ROOT = (
-    TOKEN_FILE, "MAIL", "XDG_", "SUDO_", "SSH_", "KRB5", "KUBECONFIG", "NETRC", "FSSPEC_", "AZURE_", "GOOGLE_APPLICATION_CREDENTIALS",
-    "AWS_ACCESS_KEY_ID", "AWS_PROFILE", "AWS_ROLE_", "AWS_WEB_IDENTITY", "AWS_CONTAINER_", "HF_HOME",
-)  # fmt: skip
+    TOKEN_FILE,
+    "MAIL",
+    "XDG_",
+    "SUDO_",
+    "SSH_",
+    "KRB5",
+    "KUBECONFIG",
+    "NETRC",
+    "FSSPEC_",
+    "AZURE_",
+    "GOOGLE_APPLICATION_CREDENTIALS",
+    "AWS_ACCESS_KEY_ID",
+    "AWS_PROFILE",
+    "AWS_ROLE_",
+    "AWS_WEB_IDENTITY",
+    "AWS_CONTAINER_",
+    "HF_HOME",
+)
 OF_INDEXES = ("UV_", "PIP_")  # they stay, or builds would take packages of the same names from the public index
 LOGINS = {"AWS_CONFIG_FILE": ".aws/config", "AWS_SHARED_CREDENTIALS_FILE": ".aws/credentials", "CLOUDSDK_CONFIG": ".config/gcloud"}
 DEVICES = ("nvidia*", "kfd", "dri/renderD*", "infiniband/uverbs*", "infiniband/rdma_cm")  # below /dev
@@ -44,31 +59,31 @@ TURN_ON_TLS = "start `keepstep head`, `keepstep worker` and the server with RAY_
 _suffix = ""
 
 
-class CannotSwitch(Exception):
+class UserSwitchError(Exception):
     """This process cannot run as the project's user. The message has the remedy."""
 
 
-def own(folder: Path) -> Path:
+def user_folder(folder: Path) -> Path:
     """Return the folder that this process uses in the place of one that belongs to Ray's user."""
     return folder.with_name(folder.name + _suffix)
 
 
-def of_user(folder: Path, uid: int) -> Path:
-    """Return what ``own`` returns after the switch to this user."""
+def folder_of_user(folder: Path, uid: int) -> Path:
+    """Return what ``user_folder`` returns after the switch to this user."""
     return folder.with_name(f"{folder.name}.{uid}")
 
 
-def of_other_users(folder: Path) -> dict[Path, int]:
-    """Return what ``own`` has made of this folder for the users of projects, each with its user's id. Empty unless we are root."""
+def list_user_folders(folder: Path) -> dict[Path, int]:
+    """Return what ``user_folder`` has made of this folder for the users of projects, each with its user's id. Empty unless we are root."""
     found = {}
     for path in folder.parent.glob(f"{folder.name}.[1-9]*") if os.geteuid() == 0 else ():
         with contextlib.suppress(OSError):
-            if stat.S_ISDIR((info := path.lstat()).st_mode) and path == of_user(folder, info.st_uid):
+            if stat.S_ISDIR((info := path.lstat()).st_mode) and path == folder_of_user(folder, info.st_uid):
                 found[path] = info.st_uid
     return found
 
 
-def remove_as(uid: int, paths: Iterable[Path]) -> None:
+def remove_as_user(uid: int, paths: Iterable[Path]) -> None:
     """Remove files and folders with the rights of a user, as far as possible."""
     if existing := [path for path in paths if os.path.lexists(path)]:
         with contextlib.suppress(OSError, subprocess.TimeoutExpired):
@@ -82,9 +97,9 @@ def find_user(name: str) -> pwd.struct_passwd:
     try:
         account = pwd.getpwnam(name)
     except KeyError:
-        raise CannotSwitch(f"there is no user {name}; add it on the head and on every node, with the same id") from None
+        raise UserSwitchError(f"there is no user {name}; add it on the head and on every node, with the same id") from None
     if account.pw_uid == 0:
-        raise CannotSwitch(f"{name} is root; choose a user without privileges")
+        raise UserSwitchError(f"{name} is root; choose a user without privileges")
     return account
 
 
@@ -97,7 +112,7 @@ def make_account(name: str, uid: int, home: Path) -> pwd.struct_passwd:
             continue
         if holder != name:
             remedy = "ask an admin to give the project a `--unix-user`, and to set project_uids to a free range"
-            raise CannotSwitch(f"its id {uid} belongs to the {kind} {holder} on this machine; {remedy}")
+            raise UserSwitchError(f"its id {uid} belongs to the {kind} {holder} on this machine; {remedy}")
     return pwd.struct_passwd((name, "x", uid, uid, "", str(home), "/bin/sh"))
 
 
@@ -115,9 +130,11 @@ def device_groups(folder: Path = Path("/dev")) -> set[int]:
 def check_ray(name: str) -> None:
     """Raise CannotSwitch unless this process may switch to a user, and that would keep a job out of Ray."""
     if os.geteuid() != 0:
-        raise CannotSwitch(f"Ray does not run as root, so it cannot switch to {name}; start KeepStep as root on every node")
+        raise UserSwitchError(f"Ray does not run as root, so it cannot switch to {name}; start KeepStep as root on every node")
     if not is_token_required():
-        raise CannotSwitch(f"Ray has no token, so {name} could run programs as root; set RAY_AUTH_MODE=token and {TOKEN} on all machines")
+        raise UserSwitchError(
+            f"Ray has no token, so {name} could run programs as root; set RAY_AUTH_MODE=token and {TOKEN} on all machines"
+        )
 
 
 def choose_umask(folder: Path) -> bool:
@@ -128,16 +145,16 @@ def choose_umask(folder: Path) -> bool:
     return shared
 
 
-def hand_over(folder: Path, account: pwd.struct_passwd) -> None:
+def hand_over_folder(folder: Path, account: pwd.struct_passwd) -> None:
     """Create a folder for the user, or make it the owner of all in it. Only call this where users cannot write above. Raises OSError."""
     shared = choose_umask(folder)
     folder.mkdir(mode=0o770 if shared else 0o700, exist_ok=True)
-    with closing(os.open(folder, FOLDER_HANDLE)) as handle:
+    with closing_fd(os.open(folder, FOLDER_HANDLE)) as handle:
         if os.fstat(handle).st_uid != account.pw_uid:
             change_owner(handle, account.pw_uid)
 
 
-def switch_to(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> None:
+def switch_user(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> None:
     """Give up root in all threads. Raises OSError, and CannotSwitch if the user can read Ray's token."""
     global _suffix
     uid, gid = account.pw_uid, account.pw_gid
@@ -154,7 +171,7 @@ def switch_to(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> No
     _suffix = f".{uid}"
     _replace_logins(account)
     if token_file and os.access(token_file, os.R_OK):
-        raise CannotSwitch(f"{account.pw_name} can read Ray's token, and so run programs as root; run `chmod 600 {token_file}`")
+        raise UserSwitchError(f"{account.pw_name} can read Ray's token, and so run programs as root; run `chmod 600 {token_file}`")
 
 
 def _leave_terminal() -> None:
@@ -179,7 +196,7 @@ def _replace_logins(account: pwd.struct_passwd) -> None:
     """Forget root's logins, and use the user's.
 
     Libraries run code from files in the home folder, such as the pickle of gcsfs. So this process gets none, only those that it starts."""
-    secrets = (name for name in exposed(os.environ) if not name.startswith(OF_INDEXES))
+    secrets = (name for name in find_secrets(os.environ) if not name.startswith(OF_INDEXES))
     for name in {*secrets, *(name for name in os.environ if name.startswith(OF_ROOT))}:
         del os.environ[name]  # the job can read the environment of all that we start
     os.environ.update({name: os.path.join(account.pw_dir, path) for name, path in LOGINS.items()})

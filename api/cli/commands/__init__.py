@@ -17,18 +17,18 @@ def register(app: typer.Typer) -> None:
 
     command: Callable[..., None]
     for command in (server.up, server.down, server.api, server.reconciler, join.join):
-        app.command()(_explained(command))
+        app.command()(_explain_outages(command))
     for command in (machine.head, machine.worker):  # for Kubernetes and Slurm, which pass Ray's token themselves
-        app.command(hidden=True)(_explained(command))
+        app.command(hidden=True)(_explain_outages(command))
     for command in (server.doctor, machine.record, server.demo):
-        app.command()(_explained(command))
+        app.command()(_explain_outages(command))
     db = typer.Typer(help="Back up, restore, upgrade or check the database.", no_args_is_help=True)
     for command in (database.backup, database.restore, database.upgrade, database.check, database.release):
-        db.command()(_explained(command))
+        db.command()(_explain_outages(command))
     app.add_typer(db, name="db")
 
 
-def _explained(command: Callable[..., None]) -> Callable[..., None]:
+def _explain_outages(command: Callable[..., None]) -> Callable[..., None]:
     """Turn an outage of Ray, the database or storage into an error that the command line can show."""
 
     @wraps(command)

@@ -25,20 +25,20 @@ def upgrade(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     prepare_state_dir(chosen.state_dir)
     revision = maintenance.upgrade_database(chosen)
     if as_json:
-        show.as_json({"upgraded_to": revision})
+        show.print_json({"upgraded_to": revision})
     else:
-        show.line("the database is already up to date" if revision is None else f"upgraded the database to {revision}")
+        show.print_line("the database is already up to date" if revision is None else f"upgraded the database to {revision}")
 
 
 def check(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Compare the tables with the schema of this version. This changes nothing. Exit code 1 means that they differ."""
     from orchestrator import maintenance
 
-    found = maintenance.drift(load_settings(state_dir))
+    found = maintenance.find_database_drift(load_settings(state_dir))
     if as_json:
-        show.as_json({"differences": found})
+        show.print_json({"differences": found})
     else:
-        show.line("\n".join(found) or "the tables match this version")
+        show.print_line("\n".join(found) or "the tables match this version")
     if found:
         raise typer.Exit(1)
 
@@ -48,11 +48,11 @@ def backup(file: Annotated[Path, typer.Argument(help="The new file.")], as_json:
     from orchestrator import backups
 
     _clean_up_on_sigterm()
-    rows = backups.back_up(load_settings(state_dir), file)
+    rows = backups.back_up_database(load_settings(state_dir), file)
     if as_json:
-        show.as_json({"file": str(file), "rows": rows})
+        show.print_json({"file": str(file), "rows": rows})
     else:
-        show.line(f"wrote {rows:,} rows to {file}")
+        show.print_line(f"wrote {rows:,} rows to {file}")
 
 
 def restore(
@@ -71,23 +71,27 @@ def restore(
     chosen = load_settings(state_dir)
     prepare_state_dir(chosen.state_dir)
     _clean_up_on_sigterm()
-    done, previous = backups.restore(chosen, file, force)
+    done, previous = backups.restore_database(chosen, file, force)
     try:
         maintenance.try_secrets(chosen, secrets_keys(chosen, False))
     except Locked as error:
-        show.remark(f"warning: {error}")
+        show.print_remark(f"warning: {error}")
     if as_json:
-        show.as_json(asdict(done) | {"previous": previous})
+        show.print_json(asdict(done) | {"previous": previous})
         return
-    show.line(f"restored {file}" + (f"; the old database is now in {previous}" if previous else ""))
+    show.print_line(f"restored {file}" + (f"; the old database is now in {previous}" if previous else ""))
     if done.continuing:
-        show.line(f"These jobs continue when a server starts, even if you stopped them after the backup: {', '.join(done.continuing)}")
+        show.print_line(
+            f"These jobs continue when a server starts, even if you stopped them after the backup: {', '.join(done.continuing)}"
+        )
     if done.missing:
-        show.line(f"The folders of these jobs are gone. Active ones get suspended: {', '.join(done.missing)}")
+        show.print_line(f"The folders of these jobs are gone. Active ones get suspended: {', '.join(done.missing)}")
     if done.unknown:
-        show.line(f"These jobs are not in the backup. A server ends them if they run, and their folders stay: {', '.join(done.unknown)}")
+        show.print_line(
+            f"These jobs are not in the backup. A server ends them if they run, and their folders stay: {', '.join(done.unknown)}"
+        )
     for job_id, problem in done.unreadable.items():
-        show.remark(f"warning: job {job_id} may lack the checkpoints and pins since the backup: {problem}")
+        show.print_remark(f"warning: job {job_id} may lack the checkpoints and pins since the backup: {problem}")
 
 
 def _clean_up_on_sigterm() -> None:
@@ -103,8 +107,8 @@ def release(as_json: AsJson = False, state_dir: StateDir = None) -> None:
 
     lease = maintenance.release_lease(load_settings(state_dir))
     if as_json:
-        show.as_json({"released": lease.holder, "cluster": lease.cluster})
+        show.print_json({"released": lease.holder, "cluster": lease.cluster})
     else:
-        show.line("no server held the lease" if lease.holder is None else f"released the lease of {lease.holder}")
+        show.print_line("no server held the lease" if lease.holder is None else f"released the lease of {lease.holder}")
         if lease.cluster is not None:
-            show.line(f"KeepStep now treats the cluster {lease.cluster} as gone; jobs that ran there start again")
+            show.print_line(f"KeepStep now treats the cluster {lease.cluster} as gone; jobs that ran there start again")

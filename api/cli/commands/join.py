@@ -9,8 +9,8 @@ from typing import Annotated, NoReturn
 
 import typer
 
-from api.cli.commands.machine import Address, Cpus, Gpus, Labels, Memory, Name, parse_labels
-from api.cli.commands.server import Service
+from api.cli.commands.machine import AddressOption, CpusOption, GpusOption, LabelsOption, MemoryOption, NodeNameOption, parse_labels
+from api.cli.commands.server import ServiceOption
 from api.cli.service import systemd, units
 from keepstep.cli.commands.options import AsJson
 from keepstep.cli.output import show
@@ -26,13 +26,13 @@ NodeStateDir = Annotated[
 def join(
     url: Annotated[str | None, typer.Argument(metavar="URL", help="The server. Default: continue in the cluster of last time.")] = None,
     token: Annotated[str | None, typer.Option(help=f"The join token. Default: {TOKEN_VARIABLE}.")] = None,
-    name: Name = None,
-    address: Address = None,
-    cpus: Cpus = None,
-    gpus: Gpus = None,
-    memory_gb: Memory = None,
-    label: Labels = None,
-    service: Service = False,
+    name: NodeNameOption = None,
+    address: AddressOption = None,
+    cpus: CpusOption = None,
+    gpus: GpusOption = None,
+    memory_gb: MemoryOption = None,
+    label: LabelsOption = None,
+    service: ServiceOption = False,
     as_json: AsJson = False,
     state_dir: NodeStateDir = None,
 ) -> None:
@@ -45,28 +45,28 @@ def join(
     """
     from api.cli.service import node as node_service
     from api.joining import join_client, membership
-    from orchestrator.adapters.ray.cluster.network_node import Machine
+    from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 
-    say = (lambda _: None) if as_json else show.remark
+    say = (lambda _: None) if as_json else show.print_remark
     folder = _choose_service_folder(state_dir) if service else state_folder(state_dir)
-    machine = Machine(address, cpus, gpus, memory_gb, labels=parse_labels(label), name=name)
+    machine = MachineOptions(address, cpus, gpus, memory_gb, labels=parse_labels(label), name=name)
     join_token = token or os.environ.get(TOKEN_VARIABLE, "")
     if url is not None and service and systemd.is_running(units.NODE):
         node_service.replace_membership(folder, url, join_token, machine, say)
     elif url is not None:
         membership.require_no_node(folder)
         say("checking this machine ...")
-        membership.save(folder, join_client.apply(url, join_token, machine))
-    elif token is not None or machine != Machine():
+        membership.save_membership(folder, join_client.request_membership(url, join_token, machine))
+    elif token is not None or machine != MachineOptions():
         raise SettingsError("URL: is missing; add your options to the line that `keepstep node add` prints on the server")
     if not service:
         _run_member(folder, as_json, has_token=url is not None)
         return
-    head = node_service.install(folder, _node_environment(), say)
+    head = node_service.install_node_service(folder, _node_environment(), say)
     if as_json:
-        show.as_json({"cluster": head})
+        show.print_json({"cluster": head})
     else:
-        show.line(f"this machine has joined {head}, and rejoins at each boot")
+        show.print_line(f"this machine has joined {head}, and rejoins at each boot")
 
 
 def _choose_service_folder(given: Path | None) -> Path:
@@ -77,23 +77,23 @@ def _choose_service_folder(given: Path | None) -> Path:
 
 
 def _run_member(folder: Path, as_json: bool, has_token: bool) -> None:
-    from api.cli.node_supervisor import NodeOrder, NodeSupervisor
+    from api.cli.node_supervisor import NodeStartOptions, NodeSupervisor
     from api.joining import membership
 
-    member, environment = membership.load(folder), _node_environment()
+    member, environment = membership.load_membership(folder), _node_environment()
     if has_token or environment != dict(os.environ):
         _restart_without_secrets(folder, as_json, environment)
-    with membership.only_one_node(folder):
-        order = NodeOrder(machine=member.machine, head=member.head, as_json=as_json, log=folder / "node.log")
+    with membership.hold_node_lock(folder):
+        order = NodeStartOptions(machine=member.machine, head=member.head, as_json=as_json, log=folder / "node.log")
         notify = systemd.take_notifier()
         NodeSupervisor(order, os.environ | member.ray_variables, notify).run()
 
 
 def _node_environment() -> dict[str, str]:
     """Return this process's environment without the settings and secrets of servers, clients and other Ray clusters."""
-    from orchestrator.settings import Settings
+    from orchestrator.settings import ServerSettings
 
-    private = {TOKEN_VARIABLE, "KEEPSTEP_SERVER", *(f"KEEPSTEP_{name.upper()}" for name in Settings.model_fields)}
+    private = {TOKEN_VARIABLE, "KEEPSTEP_SERVER", *(f"KEEPSTEP_{name.upper()}" for name in ServerSettings.model_fields)}
     return {name: value for name, value in os.environ.items() if name.upper() not in private and not name.startswith("RAY_")}
 
 

@@ -14,34 +14,38 @@ from keepstep.client.errors import SettingsError
 
 NO_TLS = "warning: tokens and secrets cross the network in clear, and projects cannot have Unix users. Set RAY_USE_TLS=1 on all machines"
 RAY_PORT = 6379
-HeadAddress = Annotated[
+HeadAddressOption = Annotated[
     str | None, typer.Option("--address", help="This machine's address for the others. Default: that of the card with the default route.")
 ]
-Address = Annotated[str | None, typer.Option("--address", help="This machine's address. Default: that of the card that reaches the head.")]
-Name = Annotated[str | None, typer.Option("--name", help="The node's name, which keeps its cordon and history. Default: the host name.")]
-Cpus = Annotated[int | None, typer.Option(min=0, max=10_000, help="CPU cores for jobs. Default: all that this process may use.")]
-Gpus = Annotated[int | None, typer.Option(min=0, max=1000, help="GPUs for jobs. Default: all.")]
-Memory = Annotated[
+AddressOption = Annotated[
+    str | None, typer.Option("--address", help="This machine's address. Default: that of the card that reaches the head.")
+]
+NodeNameOption = Annotated[
+    str | None, typer.Option("--name", help="The node's name, which keeps its cordon and history. Default: the host name.")
+]
+CpusOption = Annotated[int | None, typer.Option(min=0, max=10_000, help="CPU cores for jobs. Default: all that this process may use.")]
+GpusOption = Annotated[int | None, typer.Option(min=0, max=1000, help="GPUs for jobs. Default: all.")]
+MemoryOption = Annotated[
     float | None, typer.Option("--memory-gb", min=0.1, max=1e6, help="GiB of memory for jobs. Default: 80 % of the usable memory.")
 ]
-TempDir = Annotated[
+TempDirOption = Annotated[
     Path | None,
     typer.Option("--temp-dir", help="Folder for Ray's files of this node. Keep the path short. Default: a new one in /tmp."),
 ]
-Labels = Annotated[
+LabelsOption = Annotated[
     list[str] | None,
     typer.Option("--label", help="Label NAME=VALUE of this node. Can be repeated. gpu_type=NAME replaces the GPU type that Ray finds."),
 ]
 
 
 def head(
-    name: Name = None,
-    address: HeadAddress = None,
+    name: NodeNameOption = None,
+    address: HeadAddressOption = None,
     port: Annotated[int, typer.Option(min=1024, max=65535, help="TCP port for the other machines.")] = RAY_PORT,
     cpus: Annotated[int, typer.Option(min=0, max=10_000, help="CPU cores for jobs.")] = 0,
     gpus: Annotated[int, typer.Option(min=0, max=1000, help="GPUs for jobs.")] = 0,
-    memory_gb: Memory = None,
-    temp_dir: TempDir = None,
+    memory_gb: MemoryOption = None,
+    temp_dir: TempDirOption = None,
     as_json: AsJson = False,
 ) -> None:
     """Connect several machines to a cluster. Run this on one of them, and `keepstep worker` on the others.
@@ -50,37 +54,37 @@ def head(
     RAY_AUTH_MODE=token and the same RAY_AUTH_TOKEN on all machines, or everyone in the network can run programs on them.
     """
     from api.cli.node_supervisor import run_node
-    from orchestrator.adapters.ray.cluster.network_node import Machine
+    from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 
     _announce_start(as_json)
-    run_node(Machine(address, cpus, gpus, memory_gb, temp_dir, name=name), as_json, port=port)
+    run_node(MachineOptions(address, cpus, gpus, memory_gb, temp_dir, name=name), as_json, port=port)
 
 
 def worker(
     cluster: Annotated[str | None, typer.Argument(metavar="HOST:PORT", help="The cluster's head. Default: KEEPSTEP_RAY_ADDRESS.")] = None,
-    name: Name = None,
-    address: Address = None,
-    cpus: Cpus = None,
-    gpus: Gpus = None,
-    memory_gb: Memory = None,
-    temp_dir: TempDir = None,
-    label: Labels = None,
+    name: NodeNameOption = None,
+    address: AddressOption = None,
+    cpus: CpusOption = None,
+    gpus: GpusOption = None,
+    memory_gb: MemoryOption = None,
+    temp_dir: TempDirOption = None,
+    label: LabelsOption = None,
     as_json: AsJson = False,
 ) -> None:
     """Let this machine train jobs. It waits for the cluster of `keepstep head`, and rejoins when that restarts.
 
     On SIGTERM or Ctrl-C, its jobs save or move first, for at most KEEPSTEP_DRAIN_SECONDS (default 300).
     """
-    from api.cli.node_supervisor import NodeOrder, NodeSupervisor
-    from orchestrator.adapters.ray.cluster.network_node import Machine
-    from orchestrator.settings import load
+    from api.cli.node_supervisor import NodeStartOptions, NodeSupervisor
+    from orchestrator.adapters.ray.cluster.network_node import MachineOptions
+    from orchestrator.settings import load_server_settings
 
-    cluster = cluster or load().ray_address
+    cluster = cluster or load_server_settings().ray_address
     if cluster is None:
         raise SettingsError("ray_address: which cluster? Give the address of `keepstep head`, or set KEEPSTEP_RAY_ADDRESS=host:port")
-    machine = Machine(address, cpus, gpus, memory_gb, temp_dir, parse_labels(label), name)
+    machine = MachineOptions(address, cpus, gpus, memory_gb, temp_dir, parse_labels(label), name)
     _announce_start(as_json)
-    NodeSupervisor(NodeOrder(machine=machine, head=cluster, as_json=as_json), os.environ).run()
+    NodeSupervisor(NodeStartOptions(machine=machine, head=cluster, as_json=as_json), os.environ).run()
 
 
 def parse_labels(texts: list[str] | None) -> dict[str, str]:
@@ -107,13 +111,13 @@ def record(
 
     with file.open("w", buffering=1) as output:  # the file is usable even if the machine crashes
         if not as_json:
-            show.remark(f"recording for {seconds} s ...")
-        for frame in recorder.record(load_config(), seconds):
+            show.print_remark(f"recording for {seconds} s ...")
+        for frame in recorder.record_device(load_config(), seconds):
             output.write(yaml.safe_dump([frame], sort_keys=False, default_flow_style=None, width=140))
     if as_json:
-        show.as_json({"file": str(file)})
+        show.print_json({"file": str(file)})
     else:
-        show.line(f"wrote {file}; to play it, copy it to devices/NODE.yaml in the server's state folder")
+        show.print_line(f"wrote {file}; to play it, copy it to devices/NODE.yaml in the server's state folder")
 
 
 def _announce_start(as_json: bool) -> None:
@@ -121,5 +125,5 @@ def _announce_start(as_json: bool) -> None:
 
     if not as_json:
         if not ray_tls.is_enabled():
-            show.remark(NO_TLS)
-        show.remark("starting ...")
+            show.print_remark(NO_TLS)
+        show.print_remark("starting ...")

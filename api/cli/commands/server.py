@@ -24,27 +24,27 @@ from api.cli.service import systemd
 from keepstep.cli.commands.nodes import show_invitation
 from keepstep.cli.commands.options import AsJson, StateDir
 from keepstep.cli.output import show
-from keepstep.client.discovery import LOGIN_FILE, record
+from keepstep.client.discovery import LOGIN_FILE, read_server_record
 from keepstep.client.errors import SettingsError
 from orchestrator import saved_options
-from orchestrator.roles import Role
+from orchestrator.roles import ServerRole
 
 if TYPE_CHECKING:
     from keepstep.schemas import Invitation
-    from orchestrator.settings import Settings
+    from orchestrator.settings import ServerSettings
 
 DOWN_SIGNAL = signal.SIGINT
 SLOW_START_S = 20.0  # print the reason if a start takes longer
 RECONCILER_PORT = 8766
-PARTS = {Role.UP: "", Role.API: "'s API", Role.RECONCILER: "'s reconciler"}
+PARTS = {ServerRole.UP: "", ServerRole.API: "'s API", ServerRole.RECONCILER: "'s reconciler"}
 GOODBYE = {
-    Role.UP: "\nserver stopped. Jobs keep running: `keepstep up` manages them again. `keepstep down` also stops a built-in cluster.",
-    Role.API: "\nserver stopped. Jobs keep running.",
-    Role.RECONCILER: "\nreconciler stopped. Running jobs continue; waiting and lost jobs start when a reconciler runs again.",
+    ServerRole.UP: "\nserver stopped. Jobs keep running: `keepstep up` manages them again. `keepstep down` also stops a built-in cluster.",
+    ServerRole.API: "\nserver stopped. Jobs keep running.",
+    ServerRole.RECONCILER: "\nreconciler stopped. Running jobs continue; waiting and lost jobs start when a reconciler runs again.",
 }
-Port = Annotated[int | None, typer.Option(min=0, max=65535, help="TCP port. 0 picks a free one.  [default: 8765]")]
-Service = Annotated[bool, typer.Option("--service", help="Install or update a systemd service that survives reboots. Needs root.")]
-Host = Annotated[str | None, typer.Option(help="Address to listen on.  [default: 127.0.0.1]")]
+PortOption = Annotated[int | None, typer.Option(min=0, max=65535, help="TCP port. 0 picks a free one.  [default: 8765]")]
+ServiceOption = Annotated[bool, typer.Option("--service", help="Install or update a systemd service that survives reboots. Needs root.")]
+HostOption = Annotated[str | None, typer.Option(help="Address to listen on.  [default: 127.0.0.1]")]
 
 
 def up(
@@ -55,12 +55,12 @@ def up(
         int | None,
         typer.Option(min=0, max=64, help="GPUs of each local node, up to 64.  [default: as last time; at first 0, or all with --host]"),
     ] = None,
-    port: Port = None,
+    port: PortOption = None,
     host: Annotated[str | None, typer.Option(help="This machine's address, so that others can join.  [default: 127.0.0.1]")] = None,
     storage: Annotated[
         str | None, typer.Option(help="Folder or bucket for the files of jobs.  [default: as last time, or in the state folder]")
     ] = None,
-    service: Service = False,
+    service: ServiceOption = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -83,37 +83,37 @@ def up(
     if service:
         _install_service(chosen, as_json, nodes, gpus_per_node)
     else:
-        _serve(chosen, Role.UP, as_json, nodes, gpus_per_node, adopts_storage=storage is not None)
+        _serve(chosen, ServerRole.UP, as_json, nodes, gpus_per_node, adopts_storage=storage is not None)
 
 
-def _install_service(chosen: Settings, as_json: bool, nodes: int | None, gpus_per_node: int | None) -> None:
+def _install_service(chosen: ServerSettings, as_json: bool, nodes: int | None, gpus_per_node: int | None) -> None:
     from api.cli.service import server
 
-    running = server.install(chosen, nodes, gpus_per_node, (lambda _: None) if as_json else show.remark)
-    invitation = server.invite(running) if chosen.cluster_host else None
+    running = server.install_server_service(chosen, nodes, gpus_per_node, (lambda _: None) if as_json else show.print_remark)
+    invitation = server.fetch_invitation(running) if chosen.cluster_host else None
     if as_json:
-        show.as_json({"address": running.address, "state_dir": str(chosen.state_dir), "pid": running.pid, "join": invitation})
+        show.print_json({"address": running.address, "state_dir": str(chosen.state_dir), "pid": running.pid, "join": invitation})
         return
-    show.line(f"KeepStep listens at {running.address}, and starts at each boot.\nState folder: {chosen.state_dir}")
-    show.line("As root, `keepstep open` signs you in, and `keepstep down` stops it.")
+    show.print_line(f"KeepStep listens at {running.address}, and starts at each boot.\nState folder: {chosen.state_dir}")
+    show.print_line("As root, `keepstep open` signs you in, and `keepstep down` stops it.")
     if invitation:
         show_invitation(invitation)
     if obstacle := explain_join_obstacle(chosen):
-        show.remark(obstacle)
+        show.print_remark(obstacle)
 
 
-def api(port: Port = None, host: Host = None, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def api(port: PortOption = None, host: HostOption = None, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Run only the API. Run `keepstep reconciler` as well, on this or another machine.
 
     You provide PostgreSQL and a Ray cluster. Run `keepstep db upgrade` first. You can run several API servers. Give them all the same
     settings and the same KEEPSTEP_TOKEN.
     """
-    _serve(load_settings(state_dir, port=port, host=host), Role.API, as_json)
+    _serve(load_settings(state_dir, port=port, host=host), ServerRole.API, as_json)
 
 
 def reconciler(
     port: Annotated[int, typer.Option(min=0, max=65535, help="TCP port for health and metrics. 0 picks a free one.")] = RECONCILER_PORT,
-    host: Host = None,
+    host: HostOption = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -122,13 +122,18 @@ def reconciler(
     You provide PostgreSQL and a Ray cluster. You can run several: one leads, and another takes over within seconds if it fails. It serves
     /healthz, /readyz, /metrics and /version.
     """
-    _serve(load_settings(state_dir, port=port, host=host), Role.RECONCILER, as_json)
+    _serve(load_settings(state_dir, port=port, host=host), ServerRole.RECONCILER, as_json)
 
 
 def _serve(
-    chosen: Settings, role: Role, as_json: bool, nodes: int | None = None, gpus_per_node: int | None = None, adopts_storage: bool = False
+    chosen: ServerSettings,
+    role: ServerRole,
+    as_json: bool,
+    nodes: int | None = None,
+    gpus_per_node: int | None = None,
+    adopts_storage: bool = False,
 ) -> None:
-    from api.server.serve import Stop, serve
+    from api.server.serve import StartupInterrupt, serve
 
     notify = systemd.take_notifier()
 
@@ -139,36 +144,36 @@ def _serve(
         if _prints_to_journal():
             invitation = None
         if as_json:
-            show.as_json({"address": address, "state_dir": str(chosen.state_dir), "pid": os.getpid(), "join": invitation})
+            show.print_json({"address": address, "state_dir": str(chosen.state_dir), "pid": os.getpid(), "join": invitation})
         else:
-            show.line(f"KeepStep{PARTS[role]} listens at {address}")
-            if role is not Role.RECONCILER:
-                show.line("Open that address in a browser, or run `keepstep open`, which also signs you in.")
-            show.line(f"State folder: {chosen.state_dir}\nCtrl-C stops it; jobs keep running.")
+            show.print_line(f"KeepStep{PARTS[role]} listens at {address}")
+            if role is not ServerRole.RECONCILER:
+                show.print_line("Open that address in a browser, or run `keepstep open`, which also signs you in.")
+            show.print_line(f"State folder: {chosen.state_dir}\nCtrl-C stops it; jobs keep running.")
             if invitation:
                 show_invitation(invitation)
             elif chosen.cluster_host:
-                show.line("To add a machine, run `keepstep node add`.")
+                show.print_line("To add a machine, run `keepstep node add`.")
         sys.stdout.flush()
         if obstacle := explain_join_obstacle(chosen):
             say(obstacle)
 
-    say = (lambda _: None) if as_json else show.remark
+    say = (lambda _: None) if as_json else show.print_remark
     say("starting ...")
     slow = threading.Timer(SLOW_START_S, _explain_slow_start)
     slow.daemon = True
     slow.start()
     try:
         stopped_by = serve(chosen, role, ready, nodes, gpus_per_node, adopts_storage=adopts_storage, as_service=notify is not None, say=say)
-    except Stop:
-        show.remark("\nstopped before the server was ready")
+    except StartupInterrupt:
+        show.print_remark("\nstopped before the server was ready")
         raise typer.Exit(show.INTERRUPTED) from None
     finally:
         slow.cancel()
-    show.remark("server stopped" if notify else GOODBYE[role])  # a service may stop the jobs next
+    show.print_remark("server stopped" if notify else GOODBYE[role])  # a service may stop the jobs next
     # Everything is closed. A normal exit waits for all threads, and a thread stuck on unresponsive storage never ends.
     logging.shutdown()
-    os._exit(choose_exit_code(role is Role.UP and notify is not None, stopped_by))
+    os._exit(choose_exit_code(role is ServerRole.UP and notify is not None, stopped_by))
 
 
 def choose_exit_code(is_service: bool, stopped_by: int | None) -> int:
@@ -176,7 +181,7 @@ def choose_exit_code(is_service: bool, stopped_by: int | None) -> int:
     return 128 + signal.SIGTERM if is_service and stopped_by != DOWN_SIGNAL else 0
 
 
-def explain_join_obstacle(chosen: Settings) -> str | None:
+def explain_join_obstacle(chosen: ServerSettings) -> str | None:
     """Return what keeps other machines out, if the user seems to expect them."""
     if chosen.ray_address is None and chosen.host in ("0.0.0.0", "::"):
         return f"With {chosen.host}, other machines reach only the API. To let them join, give `--host` this machine's address."
@@ -197,9 +202,11 @@ def _prints_to_journal() -> bool:
 
 
 def _explain_slow_start() -> None:
-    from orchestrator.machine_load import busy
+    from orchestrator.machine_load import describe_overload
 
-    show.remark(f"still starting: {busy() or 'Ray takes longer than usual'}; the server should be ready within a few minutes")
+    show.print_remark(
+        f"still starting: {describe_overload() or 'Ray takes longer than usual'}; the server should be ready within a few minutes"
+    )
 
 
 def down(
@@ -216,39 +223,39 @@ def down(
     """
     from orchestrator import maintenance
 
-    chosen, say = load_settings(state_dir), (lambda _: None) if as_json else show.remark
+    chosen, say = load_settings(state_dir), (lambda _: None) if as_json else show.print_remark
     if force and save_jobs:
         raise SettingsError("--force saves nothing, so it does not go with --save-jobs; choose one")
     if not force:
         maintenance.require_own_cluster(chosen)
-    ended = [name for name in server_record.NAMES if _end(chosen, name)]
+    ended = [name for name in server_record.NAMES if _stop_process(chosen, name)]
     # Hold the lock, so that no server starts on this cluster while it is being stopped.
-    with server_record.only_one(chosen.state_dir) if chosen.state_dir.is_dir() else nullcontext():
+    with server_record.hold_state_lock(chosen.state_dir) if chosen.state_dir.is_dir() else nullcontext():
         had_cluster, jobs = maintenance.end_cluster(chosen, not force, say)
         saved_options.forget_host(chosen.state_dir)
         jobs += maintenance.save_jobs(chosen, say) if save_jobs and chosen.ray_address else []
     if as_json:
         gone = {name: name in ended for name in server_record.NAMES}
-        show.as_json({**gone, "cluster": had_cluster, "jobs": [job.id for job in jobs]})
+        show.print_json({**gone, "cluster": had_cluster, "jobs": [job.id for job in jobs]})
     elif ended or had_cluster or jobs:
-        show.line(f"stopped: {' and '.join([*ended, *['cluster'] * had_cluster]) or 'jobs'}")
+        show.print_line(f"stopped: {' and '.join([*ended, *['cluster'] * had_cluster]) or 'jobs'}")
         for job in jobs:
-            show.remark(f"{job.id} ({job.name}) was still running: {job.message}")
+            show.print_remark(f"{job.id} ({job.name}) was still running: {job.message}")
     else:
-        show.line(f"nothing is running on the state folder {chosen.state_dir}")
+        show.print_line(f"nothing is running on the state folder {chosen.state_dir}")
 
 
-def _end(chosen: Settings, name: str) -> bool:
+def _stop_process(chosen: ServerSettings, name: str) -> bool:
     """Stop the process of that name on the state folder. Return whether there was one."""
-    found = record(chosen.state_dir, name)
-    process = server_record.process_of(found) if found else None
-    if process is None or not server_record.is_held(chosen.state_dir, name):
-        if server_record.is_held(chosen.state_dir, name):
+    found = read_server_record(chosen.state_dir, name)
+    process = server_record.find_process(found) if found else None
+    if process is None or not server_record.is_lock_held(chosen.state_dir, name):
+        if server_record.is_lock_held(chosen.state_dir, name):
             raise SettingsError(f"a {name} is starting or stopping on {chosen.state_dir}; try again")
         return False
     process.send_signal(DOWN_SIGNAL)
     deadline = time.monotonic() + server_record.STOP_S
-    while server_record.is_held(chosen.state_dir, name):
+    while server_record.is_lock_held(chosen.state_dir, name):
         if time.monotonic() > deadline:
             process.kill()
         try:
@@ -271,22 +278,22 @@ def doctor(
     script. That takes a few minutes. You can paste the result into a bug report.
     """
     if gpu:
-        from api.cli.gpu_doctor.command import run
+        from api.cli.gpu_doctor.command import run_gpu_doctor
 
-        raise typer.Exit(run(as_json))
+        raise typer.Exit(run_gpu_doctor(as_json))
     from api.cli.doctor import examine_all
 
     chosen = load_settings(state_dir)
     if (chosen.state_dir / LOGIN_FILE).exists() and not as_json:
-        show.remark("These checks do not use your login. If its server is on another machine, run `keepstep doctor` there.")
+        show.print_remark("These checks do not use your login. If its server is on another machine, run `keepstep doctor` there.")
     findings = examine_all(chosen)
     if as_json:
-        show.items_as_json(asdict(finding) for finding in findings)
+        show.print_json_items(asdict(finding) for finding in findings)
     else:
-        show.table(("CHECK", "", "FOUND"), ((f.name, "ok" if f.ok else "PROBLEM", f.detail) for f in findings))
+        show.print_table(("CHECK", "", "FOUND"), ((f.name, "ok" if f.ok else "PROBLEM", f.detail) for f in findings))
         for finding in findings:
             if finding.remedy is not None:
-                show.remark(f"{finding.name}: {finding.remedy}")
+                show.print_remark(f"{finding.name}: {finding.remedy}")
     if not all(finding.ok for finding in findings):
         raise typer.Exit(1)
 
@@ -299,6 +306,6 @@ def demo(
     steps: Annotated[int, typer.Option(min=3, hidden=True)] = 300,  # tests take fewer on their slow simulated GPU
 ) -> None:
     """Watch a training job recover from a killed process. The demo takes a few minutes at most and leaves nothing behind."""
-    from api.cli.demo import run
+    from api.cli.demo import run_demo
 
-    raise typer.Exit(run(wait, gpus, steps))
+    raise typer.Exit(run_demo(wait, gpus, steps))

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 from keepstep.client.discovery import state_folder
 
 if TYPE_CHECKING:
-    from orchestrator.settings import Settings
+    from orchestrator.settings import ServerSettings
 
 
-def load_settings(state_dir: Path | None, **chosen: Any) -> Settings:
+def load_settings(state_dir: Path | None, **chosen: Any) -> ServerSettings:
     from api.cli.service import systemd, units
-    from orchestrator.settings import load
+    from orchestrator.settings import load_server_settings
 
     systemd.adopt_environment(units.SERVER, state_folder(state_dir))
-    return load(state_dir, **chosen)
+    return load_server_settings(state_dir, **chosen)

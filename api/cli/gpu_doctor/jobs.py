@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from api.cli.gpu_doctor.checks import EXPECTED, HANG_S, Outcome
+from api.cli.gpu_doctor.checks import EXPECTED, HANG_S, DoctorJobResult
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ClientError
 from keepstep.reasons import EventReason
@@ -19,7 +19,7 @@ JOB_S, CANCEL_S, POLL_S = 240, 30, 0.25
 REPORTED = re.compile(r"^\[rank (\d+)\] .*doctor=(\{.*?\}).*\n?", re.MULTILINE)
 
 
-def job_spec(fault: str, gpus: int, state_bytes: int, variable: str) -> dict[str, Any]:
+def build_job_spec(fault: str, gpus: int, state_bytes: int, variable: str) -> dict[str, Any]:
     copies = {} if fault in EXPECTED else {"KEEPSTEP_BACKGROUND_MB": "never"}  # the undisturbed job times them
     return {
         "name": fault,
@@ -34,13 +34,13 @@ def job_spec(fault: str, gpus: int, state_bytes: int, variable: str) -> dict[str
     }
 
 
-def run_job(client: Client, spec: dict[str, Any]) -> Outcome:
+def run_job(client: Client, spec: dict[str, Any]) -> DoctorJobResult:
     """Run the job for at most JOB_S seconds, then delete it with its checkpoint. A job named after a drill gets that drill."""
     name, ranks = spec["name"], spec["resources"]["processes_per_node"]
     try:
         outcome = _follow(client, client.submit(spec)["id"], ranks, name if name in FAULTS else None)
     except ClientError as error:
-        outcome = Outcome(f"a request to the server failed: {error}", [{}] * ranks)
+        outcome = DoctorJobResult(f"a request to the server failed: {error}", [{}] * ranks)
     with suppress(ClientError):  # if the job stays, the next one says why it cannot start
         if client.get(name)["state"] not in FINAL:
             client.cancel(name, force=True)
@@ -48,10 +48,10 @@ def run_job(client: Client, spec: dict[str, Any]) -> Outcome:
     return outcome
 
 
-def _follow(client: Client, job_id: str, ranks: int, drill: str | None) -> Outcome:
+def _follow(client: Client, job_id: str, ranks: int, drill: str | None) -> DoctorJobResult:
     deadline = time.monotonic() + JOB_S
     while (job := client.get(job_id))["state"] not in FINAL and time.monotonic() < deadline:
-        if drill and job["state"] == "RUNNING" and all("halfway" in rank for rank in reports(client.logs(job_id), ranks)):
+        if drill and job["state"] == "RUNNING" and all("halfway" in rank for rank in parse_rank_reports(client.logs(job_id), ranks)):
             client.drill(job_id, drill, ranks - 1)
             drill = None
         time.sleep(POLL_S)
@@ -59,10 +59,10 @@ def _follow(client: Client, job_id: str, ranks: int, drill: str | None) -> Outco
     how = f"ended as {state}" if state in FINAL else f"is still {state} after {JOB_S} s"
     problem = None if state == "SUCCEEDED" else f"the job {how}: {job['message']}"
     warnings = [warning["message"] for warning in job["warnings"] if warning["reason"] == EventReason.SNAPSHOTS_DEGRADED]
-    return Outcome(problem, reports(log, ranks), client.incidents(job_id), warnings, REPORTED.sub("", log))
+    return DoctorJobResult(problem, parse_rank_reports(log, ranks), client.incidents(job_id), warnings, REPORTED.sub("", log))
 
 
-def reports(log: str, ranks: int) -> list[dict[str, Any]]:
+def parse_rank_reports(log: str, ranks: int) -> list[dict[str, Any]]:
     """Return the newest values that each rank has printed."""
     found: list[dict[str, Any]] = [{} for _ in range(ranks)]
     for rank, values in REPORTED.findall(log):

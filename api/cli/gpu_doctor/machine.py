@@ -16,12 +16,12 @@ from typing import Any
 
 import psutil
 
-from api.cli.gpu_doctor.checks import Gpu
+from api.cli.gpu_doctor.checks import DetectedGpu
 from keepstep.accelerators.vendors import VISIBILITY
 from keepstep.common.formatting.units import format_bytes
-from keepstep.common.validation.secret_detection import exposed
+from keepstep.common.validation.secret_detection import find_secrets
 from orchestrator.adapters.ray.cluster.local_gpus import usable_gpus
-from workers.health.child_client import CallFailed, Child
+from workers.health.child_client import ChildCallError, ProbeProcess
 
 INVENTORY_S = 120  # a first import of torch from a network disk is slow
 SETTINGS = re.compile("|".join(("(TORCH_)?[NR]CCL_", *VISIBILITY)))
@@ -30,18 +30,18 @@ ANONYMOUS = {"", "root", "user", "localhost"}  # these reveal nothing, and are w
 SHORTEST_SECRET = 6  # hiding values such as "1" would garble the report
 
 
-def find_gpus() -> tuple[dict[str, Any], list[Gpu] | None]:
+def find_gpus() -> tuple[dict[str, Any], list[DetectedGpu] | None]:
     """Return the result of ``workers.health.gpu_inventory``, and its GPUs."""
-    with closing(Child({"PYTHONWARNINGS": "ignore"})) as child:  # they would print paths in the home folder
+    with closing(ProbeProcess({"PYTHONWARNINGS": "ignore"})) as child:  # they would print paths in the home folder
         child.send("gpu_inventory.inventory")
         try:
             found = child.result(INVENTORY_S)
-        except (CallFailed, ChildProcessError, TimeoutError) as error:
+        except (ChildCallError, ChildProcessError, TimeoutError) as error:
             found = {"versions": {}, "variable": "", "gpus": [], "error": f"the search failed: {error}"}
     if found["gpus"] is None:
         return found, None
     names = usable_gpus(found["variable"], os.environ, len(found["gpus"])) or []
-    return found, [Gpu(name, **gpu) for name, gpu in zip(names, found["gpus"], strict=False)]
+    return found, [DetectedGpu(name, **gpu) for name, gpu in zip(names, found["gpus"], strict=False)]
 
 
 def cluster_has_gpus() -> bool:
@@ -49,8 +49,8 @@ def cluster_has_gpus() -> bool:
     return any(OFFERS_GPUS.match(word) for process in psutil.process_iter(["cmdline"]) for word in process.info["cmdline"] or ())
 
 
-def describe(versions: Mapping[str, str | None], gpus: list[Gpu]) -> dict[str, str]:
-    shm, locked, secret = shutil.disk_usage("/dev/shm"), resource.getrlimit(resource.RLIMIT_MEMLOCK)[0], exposed(os.environ)
+def describe_machine(versions: Mapping[str, str | None], gpus: list[DetectedGpu]) -> dict[str, str]:
+    shm, locked, secret = shutil.disk_usage("/dev/shm"), resource.getrlimit(resource.RLIMIT_MEMLOCK)[0], find_secrets(os.environ)
     settings = [f"{name}={'<secret>' if name in secret else value}" for name, value in sorted(os.environ.items()) if SETTINGS.match(name)]
     return {
         "KeepStep": version("keepstep"),
@@ -65,9 +65,9 @@ def describe(versions: Mapping[str, str | None], gpus: list[Gpu]) -> dict[str, s
     }
 
 
-def without_private(text: str) -> str:
+def redact_private_data(text: str) -> str:
     """Replace secrets from the environment, long keys, home folders, and the names of the user and the host."""
-    for secret in sorted((os.environ[name] for name in exposed(os.environ)), key=len, reverse=True):
+    for secret in sorted((os.environ[name] for name in find_secrets(os.environ)), key=len, reverse=True):
         text = text.replace(secret, "<secret>") if len(secret) >= SHORTEST_SECRET else text
     words = {os.path.expanduser("~").rstrip("/"): "~", platform.node(): "<host>", platform.node().partition(".")[0]: "<host>"}
     with suppress(KeyError, OSError):  # a container's user may have no name

@@ -10,32 +10,32 @@ from api.cli.service import systemd, units
 from api.joining import join_client, membership, messages
 from api.joining.pinned_server import PinnedServer
 from orchestrator.adapters.ray.cluster import node_drain
-from orchestrator.adapters.ray.cluster.network_node import Machine
+from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 
 NOTICE_S = 5.0  # for the server to see that the node has left
 
 
-def replace_membership(state_dir: Path, url: str, token: str, machine: Machine, say: Callable[[str], None]) -> None:
+def replace_membership(state_dir: Path, url: str, token: str, machine: MachineOptions, say: Callable[[str], None]) -> None:
     """Join again while the service runs, and leave it stopped.
 
-    If a check fails, it continues as before. Raises as ``join_client.apply``.
+    If a check fails, it continues as before. Raises as ``join_client.request_membership``.
     """
     PinnedServer(url, token).ask(messages.FACTS, None, messages.ServerFacts)  # an expired token must not interrupt jobs
-    systemd.stop(units.NODE, say)
+    systemd.stop_unit(units.NODE, say)
     try:
         say("checking this machine ...")
         time.sleep(NOTICE_S)
-        membership.save(state_dir, join_client.apply(url, token, machine))
+        membership.save_membership(state_dir, join_client.request_membership(url, token, machine))
     except BaseException:
-        systemd.start(units.NODE)
+        systemd.start_unit(units.NODE)
         raise
 
 
-def install(state_dir: Path, variables: Mapping[str, str], say: Callable[[str], None]) -> str:
+def install_node_service(state_dir: Path, variables: Mapping[str, str], say: Callable[[str], None]) -> str:
     """Install or update the service, and return the cluster's address once the node has joined. Raises SettingsError, Unavailable."""
-    head = membership.load(state_dir).head
+    head = membership.load_membership(state_dir).head
     unit = units.render_node(systemd.PROGRAM, node_drain.read_drain_seconds(), systemd.list_mounts())
-    systemd.stop(units.NODE, say)
+    systemd.stop_unit(units.NODE, say)
     membership.require_no_node(state_dir)
     say(f"starting {units.NODE}, which waits for the cluster at {head} ...")
-    return systemd.install(units.NODE, unit, {**variables, systemd.STATE_DIR: str(state_dir)})
+    return systemd.install_unit(units.NODE, unit, {**variables, systemd.STATE_DIR: str(state_dir)})

@@ -15,7 +15,7 @@ from api import server_record
 from api.cli.service import systemd, units
 from api.joining.gate import make_invitation, read_pin
 from api.joining.tokens import LIFETIME_S, JoinToken
-from keepstep.client.discovery import ServerRecord, record, state_folder
+from keepstep.client.discovery import ServerRecord, read_server_record, state_folder
 from keepstep.client.errors import SettingsError
 from keepstep.schemas import Invitation
 from orchestrator import maintenance
@@ -24,9 +24,9 @@ from orchestrator.adapters.ray.cluster import embedded_cluster
 from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
 from orchestrator.errors import Unavailable
 from orchestrator.saved_options import load_storage
-from orchestrator.settings import Settings
+from orchestrator.settings import ServerSettings
 from orchestrator.state_folder import prepare_state_dir
-from workers.system.private_files import is_own, owner
+from workers.system.private_files import describe_owner, is_own
 
 FOLDER_OF_OLD_UNITS = Path("/var/lib/keepstep/server")  # release 0.2
 
@@ -36,7 +36,9 @@ def choose_state_dir(given: Path | None) -> Path:
     named = systemd.find_state_dir(units.SERVER, given)
     folder = state_folder(named)
     if folder.exists() and not is_own(folder.resolve()):
-        raise SettingsError(f"--service: runs as root, but {folder} belongs to {owner(folder.resolve())}; {_explain_takeover(folder)}")
+        raise SettingsError(
+            f"--service: runs as root, but {folder} belongs to {describe_owner(folder.resolve())}; {_explain_takeover(folder)}"
+        )
     if named is None and not _had_server(folder):
         of_user = Path(os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}/.local/state/keepstep"))
         for other in filter(_had_server, (of_user, FOLDER_OF_OLD_UNITS)):
@@ -58,36 +60,38 @@ def _explain_takeover(folder: Path) -> str:
     return f"run `keepstep down` without sudo, then `sudo chown -R root: {path}`, and then this command with `--state-dir {path}`"
 
 
-def install(settings: Settings, nodes: int | None, gpus_per_node: int | None, say: Callable[[str], None]) -> ServerRecord:
+def install_server_service(
+    settings: ServerSettings, nodes: int | None, gpus_per_node: int | None, say: Callable[[str], None]
+) -> ServerRecord:
     """Install or update the service, and return its record once it answers. Raises SettingsError, Unavailable."""
     if settings.cluster_host:
         resolve_host(settings.cluster_host)  # a typo must not stop the running service
     prepare_state_dir(settings.state_dir)
-    systemd.stop(units.SERVER, say)
-    if server_record.is_held(settings.state_dir):
+    systemd.stop_unit(units.SERVER, say)
+    if server_record.is_lock_held(settings.state_dir):
         raise SettingsError(f"--service: a server already runs on {settings.state_dir}; stop it with Ctrl-C, and run this command again")
-    with server_record.only_one(settings.state_dir):
-        if embedded_cluster.find(settings.state_dir):  # outside of the unit, a reboot would kill it before its jobs are saved
+    with server_record.hold_state_lock(settings.state_dir):
+        if embedded_cluster.find_cluster(settings.state_dir):  # outside of the unit, a reboot would kill it before its jobs are saved
             maintenance.save_and_end_cluster(settings, "must restart inside the service", say)
     given = {"--storage": settings.storage, "--nodes": nodes, "--gpus-per-node": gpus_per_node}
     options = [f"{name}={value}" for name, value in given.items() if value is not None]
     say(f"starting {units.SERVER} ...")
     unit = units.render_server(systemd.PROGRAM, options, systemd.list_mounts())
     storage = load_storage(settings.state_dir)  # once the files have moved, the old unit would lead to outdated ones
-    systemd.install(units.SERVER, unit, _collect_variables(settings), may_go_back=lambda: load_storage(settings.state_dir) == storage)
+    systemd.install_unit(units.SERVER, unit, _collect_variables(settings), may_go_back=lambda: load_storage(settings.state_dir) == storage)
     _link_as_default(settings.state_dir, say)
-    if (running := record(settings.state_dir)) is None:
+    if (running := read_server_record(settings.state_dir)) is None:
         raise Unavailable(f"{units.SERVER} has stopped again; `journalctl -u {units.SERVER}` shows why")
     return running
 
 
-def invite(running: ServerRecord) -> Invitation:
+def fetch_invitation(running: ServerRecord) -> Invitation:
     """Return the line for other machines. The service must not print it, because other users may read the journal."""
     token = JoinToken(read_pin(Path(running.certificate)), int(time.time() + LIFETIME_S))
     return make_invitation(running.address, token.sign(running.token), as_service=True)
 
 
-def _collect_variables(settings: Settings) -> dict[str, str]:
+def _collect_variables(settings: ServerSettings) -> dict[str, str]:
     """Return this process's environment with the options of the command. Paths become absolute, because the service runs in /."""
     values = {"STATE_DIR": settings.state_dir, "HOST": settings.host, "PORT": settings.port, "STORAGE": settings.storage}
     for name, path in {"TLS_CERTIFICATE": settings.tls_certificate, "TLS_KEY": settings.tls_key}.items():

@@ -62,20 +62,20 @@ def adopt_environment(name: str, state_dir: Path) -> None:
 
 
 def is_running(name: str) -> bool:
-    return _show(name)["ActiveState"] not in ("inactive", "failed")
+    return _read_unit_status(name)["ActiveState"] not in ("inactive", "failed")
 
 
-def start(name: str) -> None:
+def start_unit(name: str) -> None:
     _systemctl("start", name)
 
 
-def stop(name: str, say: Callable[[str], None]) -> None:
+def stop_unit(name: str, say: Callable[[str], None]) -> None:
     if is_running(name):
         say(f"stopping {name}; its jobs save their state first ...")
         _systemctl("stop", name)
 
 
-def install(name: str, unit: str, variables: Mapping[str, str], may_go_back: Callable[[], bool] = lambda: True) -> str:
+def install_unit(name: str, unit: str, variables: Mapping[str, str], may_go_back: Callable[[], bool] = lambda: True) -> str:
     """Write, enable and start a service that does not run. Return what it reports once it is ready. Raises Unavailable.
 
     If an update fails and ``may_go_back`` agrees, the service runs as before."""
@@ -110,16 +110,16 @@ def _try_unit(name: str, unit: str, variables: Mapping[str, str]) -> str | None:
     _write(UNITS / f"{name}.service", unit, 0o644)
     _systemctl("enable", name)  # this also reloads the unit
     with suppress(Unavailable):  # the journal says more
-        start(name)
+        start_unit(name)
     return _wait_until_ready(name)
 
 
 def _wait_until_ready(name: str) -> str | None:
     """Return the service's report, or None if its process has ended. Raises Unavailable."""
     deadline = time.monotonic() + READY_S
-    first_pid = _show(name)["MainPID"]
+    first_pid = _read_unit_status(name)["MainPID"]
     while time.monotonic() < deadline:
-        state = _show(name)
+        state = _read_unit_status(name)
         if state["ActiveState"] != "active" or state["MainPID"] != first_pid:
             return None
         if state["StatusText"].startswith(READY):
@@ -146,7 +146,7 @@ def _read_journal(name: str, since: float) -> str:
     return "\n".join(f"  {line}" for line in lines[-JOURNAL_LINES:])
 
 
-def _show(name: str) -> dict[str, str]:
+def _read_unit_status(name: str) -> dict[str, str]:
     lines = _systemctl("show", "--property=ActiveState,MainPID,StatusText", name).splitlines()
     return dict(line.split("=", 1) for line in lines)
 

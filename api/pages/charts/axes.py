@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from statistics import median_low
 
-from api.pages.formats import DAY, local
+from api.pages.formats import DAY, to_local_time
 
 INTERVALS_S = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200)
 TIME_TICKS = 8
@@ -16,7 +16,7 @@ LOG_FROM = 10  # a peak this many times the median would flatten the rest of a l
 
 
 @dataclass(frozen=True)
-class Scale:
+class AxisScale:
     low: float
     high: float
     log: bool = False
@@ -32,12 +32,12 @@ class Scale:
         return f"{self.share(value):.2%}"
 
 
-def value_scale(values: Sequence[float]) -> Scale:
+def fit_value_scale(values: Sequence[float]) -> AxisScale:
     low, high = min(values), max(values)
-    return Scale(low, high, log=low > 0 and high >= LOG_FROM * median_low(values))
+    return AxisScale(low, high, log=low > 0 and high >= LOG_FROM * median_low(values))
 
 
-def value_ticks(scale: Scale) -> list[float]:
+def choose_value_ticks(scale: AxisScale) -> list[float]:
     """Return up to six round values within the scale."""
     if scale.high - scale.low < 1e-300:
         return [scale.low]
@@ -51,15 +51,17 @@ def value_ticks(scale: Scale) -> list[float]:
     return _multiples(scale, unit * next((factor for factor in (1, 2, 5) if unit * factor >= least), 10))
 
 
-def time_ticks(scale: Scale) -> list[tuple[float, str]]:
+def choose_time_ticks(scale: AxisScale) -> list[tuple[float, str]]:
     """Return round Unix times with their labels in the reader's zone. Midnight shows the date."""
     least = (scale.high - scale.low) / TIME_TICKS
     interval = next((seconds for seconds in INTERVALS_S if seconds >= least), math.ceil(least / DAY) * DAY)
     clock = "%H:%M:%S" if interval < 60 else "%H:%M"
-    ahead = (local(scale.high).utcoffset() or timedelta()).total_seconds()
-    times = _multiples(Scale(scale.low + ahead, scale.high + ahead), interval) or [scale.low + ahead]
-    return [(at - ahead, local(at - ahead).strftime(clock) if at % DAY else f"{datetime.fromtimestamp(at, UTC):%b %-d}") for at in times]
+    ahead = (to_local_time(scale.high).utcoffset() or timedelta()).total_seconds()
+    times = _multiples(AxisScale(scale.low + ahead, scale.high + ahead), interval) or [scale.low + ahead]
+    return [
+        (at - ahead, to_local_time(at - ahead).strftime(clock) if at % DAY else f"{datetime.fromtimestamp(at, UTC):%b %-d}") for at in times
+    ]
 
 
-def _multiples(scale: Scale, interval: float) -> list[float]:
+def _multiples(scale: AxisScale, interval: float) -> list[float]:
     return [number * interval for number in range(math.ceil(scale.low / interval), math.floor(scale.high / interval) + 1)]

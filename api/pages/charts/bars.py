@@ -11,7 +11,7 @@ MAX_BARS = 128
 LEAST_RANGE = 0.1  # of the median, so that noise between equal ranks stays flat
 
 
-def stacked(uses: Iterable[tuple[str, str, str, float, float]]) -> Markup:
+def draw_stacked_bar(uses: Iterable[tuple[str, str, str, float, float]]) -> Markup:
     """Draw shares from left to right. Each tuple starts with a color and ends with a share."""
     shapes, x = Markup(), 0.0
     for kind, *_, share in uses:
@@ -19,16 +19,16 @@ def stacked(uses: Iterable[tuple[str, str, str, float, float]]) -> Markup:
         if share >= 0.14:
             shapes += Markup('<text class="t-{}" x="{:.2%}" dx="6" y="20">{:.1%}</text>').format(kind, x, share)
         x += share
-    return _chart("stack", 30, shapes)
+    return _wrap_in_svg("stack", 30, shapes)
 
 
-def span(start: float, length: float, kind: str) -> Markup:
+def draw_waterfall_bar(start: float, length: float, kind: str) -> Markup:
     """Draw one bar of a waterfall. ``start`` and ``length`` are shares of the whole."""
     shapes = Markup('<line class="base" x2="100%" y1="8" y2="8"/><rect class="b-{}" x="{:.2%}" width="{:.2%}" y="2" height="12"/>')
-    return _chart("span", 16, shapes.format(kind, start, max(length, 0.002)))
+    return _wrap_in_svg("span", 16, shapes.format(kind, start, max(length, 0.002)))
 
 
-def deviations(by_rank: Mapping[int, float], slow: int | None) -> Markup:
+def draw_deviations(by_rank: Mapping[int, float], slow: int | None) -> Markup:
     """Draw each rank's distance from the median, given as a share of it. With many ranks, a bar shows the slowest of several."""
     ranks, each = sorted(by_rank), math.ceil(len(by_rank) / MAX_BARS)
     groups = [ranks[first : first + each] for first in range(0, len(ranks), each)]
@@ -40,8 +40,8 @@ def deviations(by_rank: Mapping[int, float], slow: int | None) -> Markup:
         shapes += bar.format("odd" if slow in group else "even", number * width, width * 0.7, zero - max(up, 0), max(2, abs(up)))
         if number % math.ceil(len(groups) / 8) == 0:
             shapes += Markup('<text x="{:.2%}" y="68">{}</text>').format(number * width, group[0])
-    return _chart("ranks", 72, shapes)
+    return _wrap_in_svg("ranks", 72, shapes)
 
 
-def _chart(kind: str, height: int, shapes: Markup) -> Markup:
+def _wrap_in_svg(kind: str, height: int, shapes: Markup) -> Markup:
     return Markup('<svg class="{}" height="{}" aria-hidden="true">{}</svg>').format(kind, height, shapes)

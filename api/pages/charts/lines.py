@@ -19,7 +19,7 @@ from typing import NamedTuple
 from markupsafe import Markup, escape
 
 from api.pages import formats
-from api.pages.charts.axes import Scale, value_scale, value_ticks
+from api.pages.charts.axes import AxisScale, choose_value_ticks, fit_value_scale
 
 MAX_SERIES = 12
 WIDTH, HEIGHT = 1000, 280  # WIDTH is that of the layer that stretches
@@ -27,12 +27,16 @@ COLUMNS = 40
 FEW = 16  # up to this many points, each has a symbol and an error bar. More get a band
 # Each series has its own symbol, so color is never the only difference. The second six are hollow, and their lines dashed.
 SHAPES = (
-    "M0-4a4 4 0 1 0 .01 0z", "M-3.5-3.5h7v7h-7z", "M0-5l4.5 8h-9z", "M0-5l5 5-5 5-5-5z", "M0 5l4.5-8h-9z",
+    "M0-4a4 4 0 1 0 .01 0z",
+    "M-3.5-3.5h7v7h-7z",
+    "M0-5l4.5 8h-9z",
+    "M0-5l5 5-5 5-5-5z",
+    "M0 5l4.5-8h-9z",
     "M-1.5-5h3v3.5H5v3H1.5V5h-3V1.5H-5v-3h3.5z",
-)  # fmt: skip
+)
 
 
-class Point(NamedTuple):
+class ChartPoint(NamedTuple):
     """A ``y`` that is None, NaN or infinite leaves a gap. ``marker`` is a word or two that is written at the point."""
 
     x: float
@@ -43,17 +47,17 @@ class Point(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Series:
+class ChartSeries:
     """``href`` makes the name a link. A ``guide``, such as the ideal speed-up, is a gray dotted line."""
 
     name: str
-    points: Sequence[Point]
+    points: Sequence[ChartPoint]
     href: str = ""
     guide: bool = False
 
 
 @dataclass(frozen=True)
-class Axis:
+class ChartAxis:
     """With ``log=None``, y is logarithmic if a peak would flatten the rest. Values that are not positive make any axis linear."""
 
     label: str
@@ -64,30 +68,32 @@ class Axis:
 
 
 @dataclass(frozen=True)
-class Chart:
+class LineChart:
     title: str
-    x: Axis
-    y: Axis
-    series: Sequence[Series]
+    x: ChartAxis
+    y: ChartAxis
+    series: Sequence[ChartSeries]
 
     def __post_init__(self) -> None:
         if len(self.series) > MAX_SERIES:
             raise ValueError(f"a chart shows at most {MAX_SERIES} series, not {len(self.series)}; choose the most important ones")
 
-    def draw(self) -> Drawing | None:
+    def draw(self) -> ChartDrawing | None:
         """Return None if no series has a value."""
         points = [point for series in self.series for point in series.points]
-        values = [value for point in points if _known(point.y) for value in (point.y, point.low, point.high) if _known(value)]
+        values = [value for point in points if _is_finite(point.y) for value in (point.y, point.low, point.high) if _is_finite(value)]
         if not values:
             return None
-        return Drawing(self, _scale(self.x, [point.x for point in points]), _scale(self.y, [v for v in values if v is not None]))
+        return ChartDrawing(
+            self, _fit_scale(self.x, [point.x for point in points]), _fit_scale(self.y, [v for v in values if v is not None])
+        )
 
 
 @dataclass(frozen=True)
-class Drawing:
-    chart: Chart
-    x: Scale
-    y: Scale
+class ChartDrawing:
+    chart: LineChart
+    x: AxisScale
+    y: AxisScale
 
     def plot(self) -> Markup:
         numbers = range(len(self.chart.series))
@@ -114,16 +120,16 @@ class Drawing:
     def _pair(self, x: float, y: float | None) -> str:
         return f"{round(self.x.share(x) * WIDTH, 1):g} {self._top(y):g}"
 
-    def _at(self, point: Point, inside: str) -> str:
+    def _at(self, point: ChartPoint, inside: str) -> str:
         return f'<svg x="{self.x.percent(point.x)}" y="{self._top(point.y):g}">{inside}</svg>'
 
     def _grid(self) -> Iterator[str]:
         yield '<g class="lc-grid" aria-hidden="true">'
-        for tick in self.chart.y.ticks or value_ticks(self.y):
+        for tick in self.chart.y.ticks or choose_value_ticks(self.y):
             y, label = self._top(tick), escape(self.chart.y.format(tick))
             yield f'<line x2="100%" y1="{y}" y2="{y}"/><text x="-10" y="{y + 4}" text-anchor="end">{label}</text>'
         whole = all(point.x % 1 == 0 for series in self.chart.series for point in series.points)
-        ticks = self.chart.x.ticks or [tick for tick in value_ticks(self.x) if not whole or tick % 1 == 0]
+        ticks = self.chart.x.ticks or [tick for tick in choose_value_ticks(self.x) if not whole or tick % 1 == 0]
         labels = [self.chart.x.format(tick) for tick in ticks]
         crowded = len(labels) * (max(map(len, labels), default=0) + 1) > 36  # characters that fit on a phone
         for number, (tick, text) in enumerate(zip(ticks, labels, strict=True)):
@@ -134,16 +140,16 @@ class Drawing:
 
     def _series(self, number: int) -> str:
         points = sorted(self.chart.series[number].points, key=lambda point: point.x)
-        runs = [[*run] for known, run in groupby(points, lambda point: _known(point.y)) if known]
+        runs = [[*run] for known, run in groupby(points, lambda point: _is_finite(point.y)) if known]
         known = [point for run in runs for point in run]
         line = "".join("M" + "L".join(self._pair(point.x, point.y) for point in run) + "h0" for run in runs)
         if len(points) <= FEW:
             bars = "".join(
-                f"M{self._pair(p.x, p.low)}V{self._top(p.high):g}m-5 0h10M{self._pair(p.x, p.low)}m-5 0h10" for p in known if _spread(p)
+                f"M{self._pair(p.x, p.low)}V{self._top(p.high):g}m-5 0h10M{self._pair(p.x, p.low)}m-5 0h10" for p in known if _has_range(p)
             )
             spread, marked = f'<path class="lc-bars" d="{bars}"/>', known
         else:
-            bands = "".join(self._band([*part]) for run in runs for has, part in groupby(run, _spread) if has)
+            bands = "".join(self._band([*part]) for run in runs for has, part in groupby(run, _has_range) if has)
             apart = max(1, len(known) // 4)  # each series starts elsewhere, so that symbols do not hide each other
             spread, marked = (
                 f'<path class="lc-band" d="{bands}"/>',
@@ -153,11 +159,11 @@ class Drawing:
         symbols = "".join(self._at(point, self._symbol(number)) for point in marked)
         return f'<g class="lc-series lc-n{number} {self._style(number)}">{paths}{symbols}</g>'
 
-    def _band(self, points: Sequence[Point]) -> str:
+    def _band(self, points: Sequence[ChartPoint]) -> str:
         return "M" + "L".join([*(self._pair(p.x, p.high) for p in points), *(self._pair(p.x, p.low) for p in reversed(points))]) + "z"
 
     def _markers(self) -> Iterator[str]:
-        for point in (point for series in self.chart.series for point in series.points if point.marker and _known(point.y)):
+        for point in (point for series in self.chart.series for point in series.points if point.marker and _is_finite(point.y)):
             share, y = self.x.share(point.x), 24 if self._top(point.y) < 24 else -14
             anchor = "start" if share < 0.2 else "end" if share > 0.8 else "middle"
             yield self._at(
@@ -181,19 +187,19 @@ class Drawing:
             area = f'<foreignObject x="{left:.2%}" width="{right - left:.2%}" height="{HEIGHT}">{button}</foreignObject>'
             yield f'<g class="lc-column">{area}<g class="lc-readout" aria-hidden="true">{readout}</g></g>'
 
-    def _readout(self, x: float, nearest: dict[int, Point]) -> tuple[str, str]:
+    def _readout(self, x: float, nearest: dict[int, ChartPoint]) -> tuple[str, str]:
         """Return the values of one column as text, and as a box beside a vertical line. Each value is that of a real point."""
         exact = all(point.x == x for point in nearest.values())
         heading = f"{self.chart.x.label}: {'' if exact else 'about '}{self.chart.x.format(x)}"
         texts, rows, dots = [heading], "", ""
-        for number, point in sorted(nearest.items(), key=lambda item: self._top(item[1].y) if _known(item[1].y) else math.inf):
+        for number, point in sorted(nearest.items(), key=lambda item: self._top(item[1].y) if _is_finite(item[1].y) else math.inf):
             name, show = self.chart.series[number].name, self.chart.y.format
-            value = show(point.y) if point.y is not None and _known(point.y) else "no value"
-            spread = f"{show(point.low or 0.0)} to {show(point.high or 0.0)}" if _spread(point) and point.low != point.high else ""
+            value = show(point.y) if point.y is not None and _is_finite(point.y) else "no value"
+            spread = f"{show(point.low or 0.0)} to {show(point.high or 0.0)}" if _has_range(point) and point.low != point.high else ""
             note = ", ".join(filter(None, (spread, point.marker)))
             texts.append(f"{name}: {value}" + f" ({note})" * bool(note))
             rows += f"{self.key(number)}<span>{escape(name)}</span><b>{escape(value)}</b><small>{escape(note)}</small>"
-            if _known(point.y):
+            if _is_finite(point.y):
                 dots += self._at(point, f'<circle class="{self._style(number)}" r="3"/>')
         share = self.x.share(x)
         side, start, width = ("lc-after", share, 1 - share) if share < 0.5 else ("lc-before", 0.0, share)
@@ -202,14 +208,14 @@ class Drawing:
         return ". ".join(texts), f'{line}{dots}<foreignObject x="{start:.2%}" width="{width:.2%}" height="{HEIGHT}">{box}</foreignObject>'
 
 
-def _known(value: float | None) -> bool:
+def _is_finite(value: float | None) -> bool:
     return value is not None and math.isfinite(value)
 
 
-def _spread(point: Point) -> bool:
-    return _known(point.low) and _known(point.high)
+def _has_range(point: ChartPoint) -> bool:
+    return _is_finite(point.low) and _is_finite(point.high)
 
 
-def _scale(axis: Axis, values: Sequence[float]) -> Scale:
-    scale = value_scale([*values, *axis.ticks, *[0.0] * axis.from_zero])
-    return scale if axis.log is None else Scale(scale.low, scale.high, log=axis.log and scale.low > 0)
+def _fit_scale(axis: ChartAxis, values: Sequence[float]) -> AxisScale:
+    scale = fit_value_scale([*values, *axis.ticks, *[0.0] * axis.from_zero])
+    return scale if axis.log is None else AxisScale(scale.low, scale.high, log=axis.log and scale.low > 0)

@@ -15,7 +15,7 @@ USES = {"used": "in use", "free": "free", "sick": "out of service", "none": "los
 
 
 @dataclass(frozen=True)
-class Capacity:
+class CapacitySummary:
     """How GPUs are used, or CPUs if the cluster has no GPU. Amounts are keyed like ``USES``. ``nodes``: by name."""
 
     unit: str
@@ -23,7 +23,7 @@ class Capacity:
     total: Counter[str]
 
 
-def rail(step: int, goal: int, incidents: Iterable[int]) -> Markup:
+def draw_progress_bar(step: int, goal: int, incidents: Iterable[int]) -> Markup:
     """Draw a job's progress, with a cut at the step of each incident."""
     cuts = "".join(f"M{x} 0v12" for x in sorted({min(50 * at // goal, 50) * 2 for at in incidents}))
     return Markup(
@@ -32,7 +32,7 @@ def rail(step: int, goal: int, incidents: Iterable[int]) -> Markup:
     ).format(100 * min(step / goal, 1), cuts)
 
 
-def barcode(capacity: Capacity) -> Markup:
+def draw_capacity_strip(capacity: CapacitySummary) -> Markup:
     """Draw a bar for each GPU or CPU, grouped by node. A large cluster gets one bar for each kind of use."""
     size = capacity.total.total()
     if size > MAX_BARS:

@@ -9,27 +9,34 @@ from fastapi import APIRouter, Request, Response
 
 from api.http import threads
 from api.pages.formats import DAY
-from api.pages.rendering import page
+from api.pages.rendering import render_page
 from api.pages.views import feed
-from api.rest.dependencies import Cursor, ServerContext
-from orchestrator.core.insights.feed import FeedItem, Topic, rank_overview
+from api.rest.dependencies import CursorParam, ServerContext
+from orchestrator.core.insights.feed import FeedItem, FeedTopic, rank_overview
 from orchestrator.core.nodes.advice import NodeStatus
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(route_class=threads.Route)
-Show = Literal["notable", "ends", "failures", "preemptions", "warnings", "nodes", "all"]
+router = APIRouter(route_class=threads.PooledRoute)
+FeedFilter = Literal["notable", "ends", "failures", "preemptions", "warnings", "nodes", "all"]
 
 
 @router.get("/feed")
-def feed_page(request: Request, here: ServerContext, show: Show = "notable", cursor: Cursor = None) -> Response:
-    now, topics = here.clock.now(), None if show == "all" else [*Topic] if show == "notable" else [Topic(show)]
+def feed_page(request: Request, here: ServerContext, show: FeedFilter = "notable", cursor: CursorParam = None) -> Response:
+    now, topics = here.clock.now(), None if show == "all" else [*FeedTopic] if show == "notable" else [FeedTopic(show)]
     items, following = here.queries.feed.page(topics, threads.PAGE, cursor)
     is_buried = following is not None and cursor is None and show == "notable"
     overview = _build_overview(here, now - 30 * DAY) if is_buried else []
-    return page(
-        request, "feed.html", summary=here.queries.feed.summary(now - DAY), rows=[feed.row(item, now) for item in items],
-        filters=feed.FILTERS, show=show, cursor=cursor, following=following, overview=[feed.row(item, now) for item in overview],
-    )  # fmt: skip
+    return render_page(
+        request,
+        "feed.html",
+        summary=here.queries.feed.summary(now - DAY),
+        rows=[feed.build_feed_row(item, now) for item in items],
+        filters=feed.FILTERS,
+        show=show,
+        cursor=cursor,
+        following=following,
+        overview=[feed.build_feed_row(item, now) for item in overview],
+    )
 
 
 def _build_overview(here: UseCases, since: float) -> list[FeedItem]:

@@ -8,9 +8,9 @@ from contextlib import suppress
 from fastapi import APIRouter, Request, Response
 
 from api.http import connections
-from api.http.errors import ApiProblem
+from api.http.errors import HttpError
 from api.pages import forms
-from api.pages.rendering import page, redirect
+from api.pages.rendering import redirect, render_page
 from api.security import auth, credentials, sessions, single_sign_on
 from orchestrator.errors import Unavailable
 from orchestrator.principal import Principal
@@ -24,7 +24,7 @@ NOT_REVOKED = (
 public, router = APIRouter(), APIRouter()
 
 
-def destination(wanted: str) -> str:
+def choose_redirect_path(wanted: str) -> str:
     """Return ``wanted`` if it is a path on this server, else the list of jobs."""
     return wanted if LOCAL.fullmatch(wanted) else HOME
 
@@ -37,83 +37,83 @@ async def home() -> Response:
 @public.get("/login")
 async def login_form(request: Request, next: str = HOME, code: str = "") -> Response:
     """Show the form, or exchange the ``code`` of a login link for a session."""
-    known, wanted = credentials.of(request), destination(next)
-    link_id, present = known.links.id_of(code), await known.by_session(request)
-    principal = None if link_id is None else await known.by_ticket(request, link_id)
+    known, wanted = credentials.get_verifier(request), choose_redirect_path(next)
+    link_id, present = known.links.read_ticket_id(code), await known.verify_session(request)
+    principal = None if link_id is None else await known.verify_ticket(request, link_id)
     if principal and present and present.user != principal.user:  # else another site could swap the session
-        raise ApiProblem(403, "cross_origin", f"this link is for {principal.user}, but you are {present.user}; sign out first")
+        raise HttpError(403, "cross_origin", f"this link is for {principal.user}, but you are {present.user}; sign out first")
     if link_id is not None and principal and await known.sessions.use_link(link_id):
-        return await _signed_in(request, principal, wanted, "with a login link")
+        return await _start_session(request, principal, wanted, "with a login link")
     if present:
         return redirect(wanted)
     if code or known.sessions.cookie in request.cookies:
         await known.refuse(request, "the login link is wrong, used or expired" if code else "")
-    return _form(request, wanted, "link" if code else None)
+    return _render_login_form(request, wanted, "link" if code else None)
 
 
 @public.post("/login")
 async def sign_in(request: Request) -> Response:
     """Exchange a token for a session."""
     if not connections.is_small_login(request.scope):
-        raise ApiProblem(413, "body_too_large", f"the login form may have {connections.LOGIN_BYTES} bytes; paste only the token")
-    fields, known = await forms.fields_of(request), credentials.of(request)
-    wanted = destination(fields.get("next", HOME))
-    if (principal := await known.by_token(request, fields.get("token", "").strip().encode())) is None:
+        raise HttpError(413, "body_too_large", f"the login form may have {connections.LOGIN_BYTES} bytes; paste only the token")
+    fields, known = await forms.read_form_fields(request), credentials.get_verifier(request)
+    wanted = choose_redirect_path(fields.get("next", HOME))
+    if (principal := await known.verify_token(request, fields.get("token", "").strip().encode())) is None:
         await known.refuse(request, "the token is unknown, revoked or expired")
-        return _form(request, wanted, "token")
-    if principal.token is not None and "origin" in request.headers and not sessions.same_origin(request.headers):
-        raise ApiProblem(403, "cross_origin", "another site tried to sign you in as one of its users")
-    return await _signed_in(request, principal, wanted, "with a token")
+        return _render_login_form(request, wanted, "token")
+    if principal.token is not None and "origin" in request.headers and not sessions.is_same_origin(request.headers):
+        raise HttpError(403, "cross_origin", "another site tried to sign you in as one of its users")
+    return await _start_session(request, principal, wanted, "with a token")
 
 
 @public.get(auth.SINGLE_SIGN_ON)
 async def to_provider(request: Request, next: str = HOME) -> Response:
-    provider = _provider(request)
-    request.session["next"] = destination(next)
+    provider = _require_provider(request)
+    request.session["next"] = choose_redirect_path(next)
     async with provider.slot():
         return await provider.begin(request)
 
 
 @public.get(f"{auth.SINGLE_SIGN_ON}/callback")
 async def from_provider(request: Request) -> Response:
-    provider, known = _provider(request), credentials.of(request)
+    provider, known = _require_provider(request), credentials.get_verifier(request)
     wanted = request.session.pop("next", HOME)
     try:
         async with provider.slot():
             email = await provider.email(request)
         if (principal := await credentials.LOOKUPS.ask(known.users.sign_in, email, SINGLE_SIGN_ON_S)) is None:
-            raise single_sign_on.NotSignedIn(f"KeepStep has no user {email[:200]}; ask an admin to add you")
-    except single_sign_on.NotSignedIn as error:
+            raise single_sign_on.SignInError(f"KeepStep has no user {email[:200]}; ask an admin to add you")
+    except single_sign_on.SignInError as error:
         await known.refuse(request, str(error))
-        return _form(request, wanted, "provider", str(error))
-    return await _signed_in(request, principal, wanted, "with single sign-on")
+        return _render_login_form(request, wanted, "provider", str(error))
+    return await _start_session(request, principal, wanted, "with single sign-on")
 
 
-def _provider(request: Request) -> single_sign_on.Provider:
-    if (provider := single_sign_on.of(request)) is None:
-        raise ApiProblem(404, "no_such_route", "single sign-on is not set up")
+def _require_provider(request: Request) -> single_sign_on.OidcProvider:
+    if (provider := single_sign_on.get_provider(request)) is None:
+        raise HttpError(404, "no_such_route", "single sign-on is not set up")
     return provider
 
 
-def _form(request: Request, wanted: str, refused: str | None, why: str = "") -> Response:
-    has_provider = single_sign_on.of(request) is not None
-    return page(request, "login.html", 403 if refused else 200, next=wanted, refused=refused, why=why, has_provider=has_provider)
+def _render_login_form(request: Request, wanted: str, refused: str | None, why: str = "") -> Response:
+    has_provider = single_sign_on.get_provider(request) is not None
+    return render_page(request, "login.html", 403 if refused else 200, next=wanted, refused=refused, why=why, has_provider=has_provider)
 
 
 @router.post(auth.LOGOUT)
 async def sign_out(request: Request) -> Response:
     """Revoke the session. Remove the cookie even if that fails."""
     try:
-        await credentials.of(request).sessions.revoke(request)
+        await credentials.get_verifier(request).sessions.revoke(request)
         response: Response = redirect("/login")
     except Unavailable:
-        response = await request.app.exception_handlers[ApiProblem](request, ApiProblem(503, "unavailable", NOT_REVOKED))
+        response = await request.app.exception_handlers[HttpError](request, HttpError(503, "unavailable", NOT_REVOKED))
     return _with_cookie(request, response, "", 0)
 
 
-async def _signed_in(request: Request, principal: Principal, path: str, how: str) -> Response:
+async def _start_session(request: Request, principal: Principal, path: str, how: str) -> Response:
     """Start a session, or renew the current one so that forms in other tabs stay valid."""
-    known, current = credentials.of(request), None
+    known, current = credentials.get_verifier(request), None
     with suppress(Unavailable):  # the first admin can sign in without the database, to see what is wrong
         current = await known.sessions.active(request)
         await known.record_login(request, principal, how)
@@ -124,5 +124,5 @@ def _with_cookie(request: Request, response: Response, value: str, lifetime_s: i
     # A client that fakes these headers only restricts its own cookie.
     schemes = (request.scope["scheme"], request.headers.get("x-forwarded-proto", ""), request.headers.get("origin", ""))
     secure = any(scheme.startswith("https") for scheme in schemes)
-    response.set_cookie(credentials.of(request).sessions.cookie, value, lifetime_s, secure=secure, httponly=True, samesite="lax")
+    response.set_cookie(credentials.get_verifier(request).sessions.cookie, value, lifetime_s, secure=secure, httponly=True, samesite="lax")
     return response

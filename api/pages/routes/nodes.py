@@ -8,44 +8,44 @@ from typing import Literal
 from fastapi import APIRouter, Request, Response
 
 from api.http import threads
-from api.http.pagination import page_of
-from api.pages.forms import Form, validated
-from api.pages.rendering import page, redirect
-from api.pages.routes.job_list import Search
+from api.http.pagination import paginate
+from api.pages.forms import CheckedForm, validate_form
+from api.pages.rendering import redirect, render_page
+from api.pages.routes.job_list import JobSearchParam
 from api.pages.views import nodes
 from api.pages.views.gpu_chart import build_gpu_chart
-from api.rest.dependencies import Cursor, ServerContext
-from api.rest.routes.nodes import Name, NodeRequest
+from api.rest.dependencies import CursorParam, ServerContext
+from api.rest.routes.nodes import NodeRefParam, NodeRequest
 from api.rest.serializers.nodes import HISTORY
 from orchestrator.core.model.entities import Wish
 from orchestrator.core.nodes.records import DAY, NodeRecord
-from orchestrator.core.spec.errors import InvalidSpec
-from orchestrator.errors import Refused
+from orchestrator.core.spec.errors import InvalidSpecError
+from orchestrator.errors import RefusedError
 from orchestrator.services.node_service import NodeService
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(route_class=threads.Route)
-Action = Literal["cordon", "drain", "uncordon", "check", "clear"]
+router = APIRouter(route_class=threads.PooledRoute)
+NodeActionName = Literal["cordon", "drain", "uncordon", "check", "clear"]
 BREAKER = "/nodes/-/breaker/reset"  # too deep to collide with the page of a node
 
 
 @router.get("/nodes")
-def nodes_page(request: Request, here: ServerContext, q: Search = "", cursor: Cursor = None) -> Response:
+def nodes_page(request: Request, here: ServerContext, q: JobSearchParam = "", cursor: CursorParam = None) -> Response:
     records, q = here.nodes.stored_records(), q.strip()
-    urgency = {record.name: nodes.urgency(record) for record in records}
-    found = [record for record in records if not q or nodes.matches(record, q)]
-    on_page, following = page_of(sorted(found, key=lambda record: urgency[record.name]), threads.PAGE, cursor)
+    urgency = {record.name: nodes.rate_urgency(record) for record in records}
+    found = [record for record in records if not q or nodes.matches_search(record, q)]
+    on_page, following = paginate(sorted(found, key=lambda record: urgency[record.name]), threads.PAGE, cursor)
     shown = here.nodes.explain(on_page)
     usage = here.nodes.usage(shown)
-    return page(
+    return render_page(
         request,
         "nodes/list.html",
-        rows=[nodes.row(view, usage.get(view.record.name)) for view in shown],
+        rows=[nodes.build_node_row(view, usage.get(view.record.name)) for view in shown],
         job_names=here.queries.job_names({job for view in shown for job in view.jobs}),
         total=len(records),
-        urgent=sum(level is nodes.Urgency.NEEDS_YOU for level in urgency.values()),
+        urgent=sum(level is nodes.NodeUrgency.NEEDS_YOU for level in urgency.values()),
         counts=Counter(urgency[record.name] for record in found),
-        capacity=nodes.capacity(records),
+        capacity=nodes.summarize_capacity(records),
         raised=here.nodes.raised_alarms(),
         cluster_problem=here.status.cluster_problem(),
         q=q,
@@ -55,31 +55,31 @@ def nodes_page(request: Request, here: ServerContext, q: Search = "", cursor: Cu
 
 
 @router.get("/nodes/{name}")
-def node_page(request: Request, here: ServerContext, name: Name) -> Response:
+def node_page(request: Request, here: ServerContext, name: NodeRefParam) -> Response:
     view = here.nodes.stored_node(name)
     now = here.clock.now()
-    return page(
+    return render_page(
         request,
         "nodes/node.html",
-        row=nodes.row(view, here.nodes.usage([view]).get(view.record.name)),
+        row=nodes.build_node_row(view, here.nodes.usage([view]).get(view.record.name)),
         job_names=here.queries.job_names(view.jobs),
         gpu_chart=build_gpu_chart(here.nodes.gpu_history(view.record.name), now - DAY, now),
-        actions=nodes.actions(view.record),
+        actions=nodes.list_node_actions(view.record),
         history=here.nodes.history(view.record.name, HISTORY),
         cluster_problem=here.status.cluster_problem(),
     )
 
 
 @router.get("/nodes/{name}/{action}")
-def confirm_node_action(request: Request, here: ServerContext, name: Name, action: Literal[Action, "act"]) -> Response:
+def confirm_node_action(request: Request, here: ServerContext, name: NodeRefParam, action: Literal[NodeActionName, "act"]) -> Response:
     record = here.nodes.stored_node(name).record
-    return _confirmation(request, record, nodes.actions(record) if action == "act" else [action], {})
+    return _render_confirmation(request, record, nodes.list_node_actions(record) if action == "act" else [action], {})
 
 
 @router.post("/nodes/{name}/{action}")
-def act_on_node(request: Request, here: ServerContext, name: Name, action: Action, form: Form) -> Response:
+def act_on_node(request: Request, here: ServerContext, name: NodeRefParam, action: NodeActionName, form: CheckedForm) -> Response:
     try:
-        service, reason = _who_and_why(here, form)
+        service, reason = _read_actor_and_reason(here, form)
         match action:
             case "cordon" | "drain":
                 view = service.cordon(name, reason, Wish.DRAINING if action == "drain" else Wish.CORDONED)
@@ -89,36 +89,40 @@ def act_on_node(request: Request, here: ServerContext, name: Name, action: Actio
                 view = service.check(name, reason)
             case "clear":
                 view = service.clear(name, reason, form.get("condition") or None)
-    except Refused as refused:
-        return _confirmation(request, here.nodes.stored_node(name).record, [action], form, refused)
-    return redirect(nodes.path(view.record))
+    except RefusedError as refused:
+        return _render_confirmation(request, here.nodes.stored_node(name).record, [action], form, refused)
+    return redirect(nodes.node_page_path(view.record))
 
 
 @router.get(BREAKER)
 def confirm_breaker_reset(request: Request) -> Response:
-    return page(request, "nodes/breaker.html", form={}, refused=None)
+    return render_page(request, "nodes/breaker.html", form={}, refused=None)
 
 
 @router.post(BREAKER)
-def reset_breaker(request: Request, here: ServerContext, form: Form) -> Response:
+def reset_breaker(request: Request, here: ServerContext, form: CheckedForm) -> Response:
     try:
-        service, reason = _who_and_why(here, form)
+        service, reason = _read_actor_and_reason(here, form)
         service.reset_breaker(reason)
-    except Refused as refused:
-        return page(request, "nodes/breaker.html", 422, form=form, refused=refused)
+    except RefusedError as refused:
+        return render_page(request, "nodes/breaker.html", 422, form=form, refused=refused)
     return redirect("/nodes")
 
 
-def _who_and_why(here: UseCases, form: Form) -> tuple[NodeService, str]:
+def _read_actor_and_reason(here: UseCases, form: CheckedForm) -> tuple[NodeService, str]:
     """Return the operations in the actor's name, and the reason. Raises Refused if the fields break the limits of the REST API."""
     try:
-        asked = validated(NodeRequest, {"reason": form.get("reason", ""), "actor": form.get("actor", "").strip()})
-    except InvalidSpec as error:
+        asked = validate_form(NodeRequest, {"reason": form.get("reason", ""), "actor": form.get("actor", "").strip()})
+    except InvalidSpecError as error:
         first = error.problems[0]
-        raise Refused("invalid_input", first.message, first.field) from error
+        raise RefusedError("invalid_input", first.message, first.field) from error
     return asked.signed(here), asked.reason
 
 
-def _confirmation(request: Request, record: NodeRecord, actions: list[str], form: Form, refused: Refused | None = None) -> Response:
+def _render_confirmation(
+    request: Request, record: NodeRecord, actions: list[str], form: CheckedForm, refused: RefusedError | None = None
+) -> Response:
     status = 200 if refused is None else 422 if refused.field else 409
-    return page(request, "nodes/confirm.html", status, record=record, path=nodes.path(record), actions=actions, form=form, refused=refused)
+    return render_page(
+        request, "nodes/confirm.html", status, record=record, path=nodes.node_page_path(record), actions=actions, form=form, refused=refused
+    )

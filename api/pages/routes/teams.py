@@ -10,24 +10,24 @@ from fastapi import APIRouter, Request, Response
 from fastapi.responses import StreamingResponse
 
 from api.http import threads
-from api.pages.rendering import page
-from api.rest.dependencies import Cursor, ServerContext
-from api.rest.routes.audit import Filter, filters
-from api.rest.serializers.accounts import audit_answer
+from api.pages.rendering import render_page
+from api.rest.dependencies import CursorParam, ServerContext
+from api.rest.routes.audit import AuditFilterParam, drop_empty_filters
+from api.rest.serializers.accounts import serialize_audit_entry
 
-router = APIRouter(route_class=threads.Route)
+router = APIRouter(route_class=threads.PooledRoute)
 EXPORT_PAGE = 1000
-_EXPORTS = threads.Threads("audit-export", 1, "database")
+_EXPORTS = threads.RequestPool("audit-export", 1, "database")
 
 
 @router.get("/projects")
-def projects_page(request: Request, here: ServerContext, cursor: Cursor = None) -> Response:
+def projects_page(request: Request, here: ServerContext, cursor: CursorParam = None) -> Response:
     preemptions, following = here.projects.preemptions(threads.PAGE, cursor)
-    return page(
+    return render_page(
         request,
         "teams/projects.html",
         views=here.projects.all(),
-        warning=here.projects.overbooked(),
+        warning=here.projects.describe_overbooking(),
         preemptions=preemptions,
         job_names=here.queries.job_names({entry.target for entry in preemptions}),
         cursor=cursor,
@@ -37,27 +37,36 @@ def projects_page(request: Request, here: ServerContext, cursor: Cursor = None) 
 
 @router.get("/admin")
 def admin_page(request: Request, here: ServerContext) -> Response:
-    return page(request, "teams/admin.html", users=here.users.all(), tokens=here.users.tokens(), gaps=here.projects.isolation_gaps())
+    return render_page(request, "teams/admin.html", users=here.users.all(), tokens=here.users.tokens(), gaps=here.projects.isolation_gaps())
 
 
 @router.get("/audit")
 def audit_page(
-    request: Request, here: ServerContext, user: Filter = "", action: Filter = "", target: Filter = "", cursor: Cursor = None
+    request: Request,
+    here: ServerContext,
+    user: AuditFilterParam = "",
+    action: AuditFilterParam = "",
+    target: AuditFilterParam = "",
+    cursor: CursorParam = None,
 ) -> Response:
-    chosen = filters(user=user, action=action, target=target)
+    chosen = drop_empty_filters(user=user, action=action, target=target)
     entries, following = here.audit(chosen, None, threads.PAGE, cursor)
-    return page(request, "teams/audit.html", entries=entries, chosen=chosen, query=urlencode(chosen), cursor=cursor, following=following)
+    return render_page(
+        request, "teams/audit.html", entries=entries, chosen=chosen, query=urlencode(chosen), cursor=cursor, following=following
+    )
 
 
 @router.get("/audit/export")
-async def audit_export(here: ServerContext, user: Filter = "", action: Filter = "", target: Filter = "") -> Response:
+async def audit_export(
+    here: ServerContext, user: AuditFilterParam = "", action: AuditFilterParam = "", target: AuditFilterParam = ""
+) -> Response:
     """Send all entries as JSON Lines, in which no text can become a spreadsheet's formula."""
 
     def lines() -> Generator[str]:
         cursor = None
         while True:
-            entries, cursor = here.audit(filters(user=user, action=action, target=target), None, EXPORT_PAGE, cursor)
-            yield "".join(json.dumps(audit_answer(entry)) + "\n" for entry in entries)
+            entries, cursor = here.audit(drop_empty_filters(user=user, action=action, target=target), None, EXPORT_PAGE, cursor)
+            yield "".join(json.dumps(serialize_audit_entry(entry)) + "\n" for entry in entries)
             if cursor is None:
                 return
 

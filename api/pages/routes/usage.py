@@ -9,20 +9,20 @@ from urllib.parse import urlencode
 from fastapi import APIRouter, Request, Response
 
 from api.http import threads
-from api.http.errors import invalid
-from api.http.pagination import page_of
+from api.http.errors import validation_error
+from api.http.pagination import paginate
 from api.pages.charts import bars
 from api.pages.formats import DAY
-from api.pages.rendering import page
+from api.pages.rendering import render_page
 from api.pages.views import usage
-from api.rest.dependencies import Cursor, ServerContext
+from api.rest.dependencies import CursorParam, ServerContext
 from api.rest.routes.costs import check_grouping
-from api.rest.serializers.costs import group_answer
+from api.rest.serializers.costs import serialize_usage_group
 from keepstep.cli.commands.costs import write_csv
 from keepstep.schemas import FieldProblem
 
 MAX_DAYS = 1100
-router = APIRouter(route_class=threads.Route)
+router = APIRouter(route_class=threads.PooledRoute)
 
 
 @router.get("/usage")
@@ -32,7 +32,7 @@ def usage_page(
     first: date | None = None,
     last: date | None = None,
     group_by: str = "project",
-    cursor: Cursor = None,
+    cursor: CursorParam = None,
     csv: bool = False,
 ) -> Response:
     """``first`` and ``last`` are days in UTC, and both count. The default is 30 days. ``csv``: download the rows instead."""
@@ -41,30 +41,45 @@ def usage_page(
     first = first or date.fromordinal(max(1, last.toordinal() - 29))
     if not 0 <= (last - first).days < MAX_DAYS:
         message = f"must be the first day or up to {MAX_DAYS - 1:,} days after it; for longer periods, use `keepstep usage`"
-        raise invalid([FieldProblem(field="last", message=message)])
+        raise validation_error([FieldProblem(field="last", message=message)])
     check_grouping(group_by)
     since, until = (datetime.combine(day, time(), UTC).timestamp() + more for day, more in ((first, 0), (last, DAY)))
     if csv:
         return _download_csv(here, group_by, since, until, f"usage-{first}-to-{last}.csv")
     days, totals = here.costs.usage("day", since, until)
-    days, idle = usage.every_day(days, first, min(last, today)), here.costs.idle(since, until)
+    days, idle = usage.fill_missing_days(days, first, min(last, today)), here.costs.idle(since, until)
     groups = days[::-1] if group_by == "day" else here.costs.usage(group_by, since, until)[0]
-    rows, following = page_of(groups, threads.PAGE, cursor)
-    unit = usage.unit_of(totals, idle, here.costs.currency)
+    rows, following = paginate(groups, threads.PAGE, cursor)
+    unit = usage.choose_unit(totals, idle, here.costs.currency)
 
     def link(**changes: object) -> str:
         return "/usage?" + urlencode({"first": first, "last": last, "group_by": group_by} | changes)
 
-    return page(
-        request, "usage.html", usage=usage, bars=bars, link=link, first=first, last=last, today=today, group_by=group_by,
-        totals=totals, idle=idle, unit=unit, chart=usage.chart(days, idle, unit) if days[1:] else None, rows=rows, count=len(groups),
-        labels=here.queries.label_names(), existing=here.queries.job_names([row.key or "" for row in rows] if group_by == "job" else []),
-        cursor=cursor, following=following,
-    )  # fmt: skip
+    return render_page(
+        request,
+        "usage.html",
+        usage=usage,
+        bars=bars,
+        link=link,
+        first=first,
+        last=last,
+        today=today,
+        group_by=group_by,
+        totals=totals,
+        idle=idle,
+        unit=unit,
+        chart=usage.build_usage_chart(days, idle, unit) if days[1:] else None,
+        rows=rows,
+        count=len(groups),
+        labels=here.queries.label_names(),
+        existing=here.queries.job_names([row.key or "" for row in rows] if group_by == "job" else []),
+        cursor=cursor,
+        following=following,
+    )
 
 
 def _download_csv(here: ServerContext, group_by: str, since: float, until: float, filename: str) -> Response:
     groups, _ = here.costs.usage(group_by, since, until)
     text = io.StringIO()
-    write_csv([group_answer(group, here.costs.currency) for group in groups], text)
+    write_csv([serialize_usage_group(group, here.costs.currency) for group in groups], text)
     return Response(text.getvalue(), media_type="text/csv", headers={"Content-Disposition": f'attachment; filename="{filename}"'})

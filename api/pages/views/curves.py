@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from api.pages import formats
-from api.pages.charts.lines import Axis, Chart, Point, Series
+from api.pages.charts.lines import ChartAxis, ChartPoint, ChartSeries, LineChart
 from keepstep.schemas import MetricPoint
 from orchestrator.core.model.entities import Job
 
@@ -30,24 +30,24 @@ class JobCurve(NamedTuple):
         return next((step for step, _, mean, _, _ in self.points if mean is None), None)
 
 
-def chart(curves: Sequence[JobCurve], metric: str, by_time: bool = False) -> Chart:
+def build_comparison_chart(curves: Sequence[JobCurve], metric: str, by_time: bool = False) -> LineChart:
     """Leave out jobs without values. Time counts from each job's own start, so that jobs of different days can be compared."""
     drawn = [curve for curve in curves if curve.points]
-    xs = [_elapsed(curve) if by_time else [float(point[0]) for point in curve.points] for curve in drawn]
-    axis, unit = Axis("Step", formats.count), 1
+    xs = [_elapsed_seconds(curve) if by_time else [float(point[0]) for point in curve.points] for curve in drawn]
+    axis, unit = ChartAxis("Step", formats.count), 1
     if by_time:
         longest = max((max(each) for each in xs), default=0.0)
         word, unit = next(((word, seconds) for word, seconds in UNITS.items() if longest >= 3 * seconds), ("Seconds", 1))
-        axis = Axis(f"{word} since the job started", from_zero=True)
+        axis = ChartAxis(f"{word} since the job started", from_zero=True)
     namesakes, series = Counter(curve.job.name for curve in drawn), []
     for (job, _, found, _), along in zip(drawn, xs, strict=True):
         values = (point[2:] if len(drawn) <= MAX_BANDS else (point[2], None, None) for point in found)
-        points = [Point(x / unit, mean, low, high) for x, (mean, low, high) in zip(along, values, strict=True)]
-        series.append(Series(job.name if namesakes[job.name] == 1 else f"{job.name} ({job.id})", points, f"/jobs/{job.id}"))
-    return Chart(f"{metric} by {'time' if by_time else 'step'}", axis, Axis(metric, log=None), series)
+        points = [ChartPoint(x / unit, mean, low, high) for x, (mean, low, high) in zip(along, values, strict=True)]
+        series.append(ChartSeries(job.name if namesakes[job.name] == 1 else f"{job.name} ({job.id})", points, f"/jobs/{job.id}"))
+    return LineChart(f"{metric} by {'time' if by_time else 'step'}", axis, ChartAxis(metric, log=None), series)
 
 
-def _elapsed(curve: JobCurve) -> list[float]:
+def _elapsed_seconds(curve: JobCurve) -> list[float]:
     times = [datetime.fromisoformat(point[1]).timestamp() for point in curve.points]
     start = min(curve.job.started_at or times[0], *times)  # a node's clock may be behind the server's
     return [at - start for at in times]

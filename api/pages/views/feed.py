@@ -5,37 +5,37 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from api.pages.formats import local
+from api.pages.formats import to_local_time
 from keepstep.reasons import EventReason, Reason
-from orchestrator.core.insights.feed import NOTABLE, FeedItem, Tone, Topic, reasons
+from orchestrator.core.insights.feed import NOTABLE, FeedItem, FeedTone, FeedTopic, list_topic_reasons
 from orchestrator.core.insights.job_warnings import CURED_BY, is_cured
-from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.advice import Advice, NodeStatus
+from orchestrator.core.nodes.advice import NodeAdvice, NodeStatus
 from orchestrator.core.nodes.records import KEEPSTEP, NodeReason
 
 FILTERS = {
     "notable": "All notable",
-    Topic.ENDS: "Jobs that ended",
-    Topic.FAILURES: "Failures and recoveries",
-    Topic.PREEMPTIONS: "Preemptions",
-    Topic.WARNINGS: "Warnings",
-    Topic.NODES: "Nodes",
+    FeedTopic.ENDS: "Jobs that ended",
+    FeedTopic.FAILURES: "Failures and recoveries",
+    FeedTopic.PREEMPTIONS: "Preemptions",
+    FeedTopic.WARNINGS: "Warnings",
+    FeedTopic.NODES: "Nodes",
     "all": "Every event",
 }
-SHAPES = {Tone.GOOD: "succeeded", Tone.NEUTRAL: "cancelled", Tone.WARNING: "warning", Tone.BAD: "failed"}
+SHAPES = {FeedTone.GOOD: "succeeded", FeedTone.NEUTRAL: "cancelled", FeedTone.WARNING: "warning", FeedTone.BAD: "failed"}
 DECIDED_BY_JOB = (*CURED_BY, Reason.NON_FINITE, Reason.UNREACHABLE)  # the reasons that ``has_overcome`` knows
 # Why trouble is over. Its own message still sounds urgent.
 OUTCOMES: dict[str, str] = {
     **dict.fromkeys((*CURED_BY, Reason.NON_FINITE), "The job rolled back, and got past it."),
-    **dict.fromkeys(reasons(Topic.FAILURES), "The job recovered."),
-    **dict.fromkeys(reasons(Topic.NODES), "In service now."),
+    **dict.fromkeys(list_topic_reasons(FeedTopic.FAILURES), "The job recovered."),
+    **dict.fromkeys(list_topic_reasons(FeedTopic.NODES), "In service now."),
     EventReason.CHECKPOINT_FAILED: "A later checkpoint was saved.",
     EventReason.SAVING_OVERDUE: "Saving resumed.",
 }
 
 
-class Row(NamedTuple):
+class FeedRow(NamedTuple):
     """``shape``: one of symbols.html; empty if the event is not notable. ``by``: the person who caused a node's event."""
 
     item: FeedItem
@@ -51,16 +51,16 @@ class Row(NamedTuple):
         return OUTCOMES.get(self.item.reason) if self.item.is_over else None
 
 
-def row(item: FeedItem, now: float) -> Row:
-    time, notable = local(item.at), NOTABLE.get(item.reason)
-    day = {0: "Today", 1: "Yesterday"}.get((local(now).date() - time.date()).days, f"{time:%A, %b} {time.day}, {time.year}")
+def build_feed_row(item: FeedItem, now: float) -> FeedRow:
+    time, notable = to_local_time(item.at), NOTABLE.get(item.reason)
+    day = {0: "Today", 1: "Yesterday"}.get((to_local_time(now).date() - time.date()).days, f"{time:%A, %b} {time.day}, {time.year}")
     shape, title = (SHAPES[notable.tone], notable.title) if notable else ("", item.reason)
     if item.is_over:
-        shape = SHAPES[Tone.GOOD]
-    return Row(item, day, f"{time:%b} {time.day}", f"{time:%H:%M:%S}", shape, title, "" if item.actor == KEEPSTEP else item.actor)
+        shape = SHAPES[FeedTone.GOOD]
+    return FeedRow(item, day, f"{time:%b} {time.day}", f"{time:%H:%M:%S}", shape, title, "" if item.actor == KEEPSTEP else item.actor)
 
 
-def sum_up_warnings(nodes: Mapping[str, Advice]) -> list[FeedItem]:
+def sum_up_warnings(nodes: Mapping[str, NodeAdvice]) -> list[FeedItem]:
     """Return one item for all nodes that work despite a warning, if any. Their newest event may be about something else."""
     warned = [name for name, advice in nodes.items() if advice.status is NodeStatus.WARNING]
     if not warned:
@@ -69,7 +69,7 @@ def sum_up_warnings(nodes: Mapping[str, Advice]) -> list[FeedItem]:
     return [FeedItem(0, nodes[name].since, NodeReason.CONDITION_BEGAN, nodes[name].why or "", name, other_nodes=len(warned) - 1)]
 
 
-def has_overcome(job: Job, item: FeedItem, warnings: Sequence[Event]) -> bool:
+def has_overcome(job: Job, item: FeedItem, warnings: Sequence[JobEvent]) -> bool:
     """Return whether the job's record shows that the trouble of ``item`` is over."""
     if item.reason == Reason.UNREACHABLE:  # no event `Recovered` follows if the ranks have trained on
         return job.state in (JobState.RUNNING, JobState.SUCCEEDED) and job.reason != Reason.UNREACHABLE

@@ -5,32 +5,32 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from api.pages import formats
-from api.pages.charts.axes import Scale, time_ticks
-from api.pages.charts.lines import Axis, Chart, Point, Series
+from api.pages.charts.axes import AxisScale, choose_time_ticks
+from api.pages.charts.lines import ChartAxis, ChartPoint, ChartSeries, LineChart
 from orchestrator.core.insights.gpu_use import GpuSample, PercentRange, is_gap
 
-PERCENT = Axis("Mean of the GPUs, with the lowest and the highest", "{:.0f}%".format, ticks=(0, 25, 50, 75, 100))
+PERCENT = ChartAxis("Mean of the GPUs, with the lowest and the highest", "{:.0f}%".format, ticks=(0, 25, 50, 75, 100))
 
 
-def build_gpu_chart(history: Sequence[GpuSample], since: float, now: float) -> Chart | None:
+def build_gpu_chart(history: Sequence[GpuSample], since: float, now: float) -> LineChart | None:
     """Return the chart from the Unix time ``since`` on; None without a reading in that time. ``history``: oldest first."""
     samples = [sample for sample in history if sample.at >= since and (sample.busy or sample.memory)]
     if not samples:
         return None
     first = samples[0].at
-    labels = dict(time_ticks(Scale(first, max(samples[-1].at, first + 1))))
-    time = Axis("Time", lambda at: labels.get(at) or formats.when(at, now, seconds=True), ticks=list(labels))
+    labels = dict(choose_time_ticks(AxisScale(first, max(samples[-1].at, first + 1))))
+    time = ChartAxis("Time", lambda at: labels.get(at) or formats.when(at, now, seconds=True), ticks=list(labels))
     use = _build_points([(sample.at, sample.busy) for sample in samples])
     memory = _build_points([(sample.at, sample.memory) for sample in samples])
-    return Chart("GPU use and memory", time, PERCENT, [Series("Use", use), Series("Memory", memory)])
+    return LineChart("GPU use and memory", time, PERCENT, [ChartSeries("Use", use), ChartSeries("Memory", memory)])
 
 
-def _build_points(readings: Sequence[tuple[float, PercentRange | None]]) -> list[Point]:
+def _build_points(readings: Sequence[tuple[float, PercentRange | None]]) -> list[ChartPoint]:
     """Break the line where nothing was measured."""
     newest = readings[-1][0]
-    points: list[Point] = []
+    points: list[ChartPoint] = []
     for at, percents in readings:
         if points and is_gap(points[-1].x, at, newest):
-            points.append(Point((points[-1].x + at) / 2, None))
-        points.append(Point(at, *percents) if percents else Point(at, None))
+            points.append(ChartPoint((points[-1].x + at) / 2, None))
+        points.append(ChartPoint(at, *percents) if percents else ChartPoint(at, None))
     return points

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from keepstep.common.formatting.speed import speed
-from orchestrator.core.ledger.cost_forecast import CostForecast, CostStop, estimate_stop_time
-from orchestrator.core.ledger.totals import FAILURES, Totals
+from keepstep.common.formatting.speed import format_speed
+from orchestrator.core.ledger.cost_forecast import CostForecast, ProjectedCostStop, estimate_stop_time
+from orchestrator.core.ledger.totals import FAILURES, LedgerTotals
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
 from orchestrator.core.placement.estimates import estimated_start
@@ -17,7 +17,7 @@ QUIET_S, QUIET_STEPS = 60.0, 5  # a pause must exceed both to be mentioned
 
 
 @dataclass(frozen=True)
-class Headline:
+class JobHeadline:
     """None means unknown. ``quiet_s``: the time since the last step, if it is unusually long."""
 
     starts_at: float | None
@@ -25,19 +25,19 @@ class Headline:
     speed: str
     quiet_s: float | None
     final_cost: float | None
-    cost_stop: CostStop | None
+    cost_stop: ProjectedCostStop | None
     lost_s: float
     lost_cost: float | None
 
 
-def headline(job: Job, totals: Totals, forecast: CostForecast, ranks: Sequence[RankReport], now: float) -> Headline:
+def build_headline(job: Job, totals: LedgerTotals, forecast: CostForecast, ranks: Sequence[RankReport], now: float) -> JobHeadline:
     recent = job.pace.recent
     step_s = recent.stepping_s / recent.steps if recent.steps > 0 else None
     quiet_s = now - max((rank.step_at for rank in ranks if rank.step_at), default=now)
-    return Headline(
+    return JobHeadline(
         starts_at=estimated_start(job, now),
         ends_at=estimate_stop_time(job, forecast, now),
-        speed=speed(job.pace.steps_per_second),
+        speed=format_speed(job.pace.steps_per_second),
         quiet_s=quiet_s if job.state is JobState.RUNNING and quiet_s > max(QUIET_S, QUIET_STEPS * (step_s or 0)) else None,
         final_cost=forecast.cost,
         cost_stop=forecast.stop,

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from keepstep.protocol.report import Source
-from orchestrator.core.insights.recovery_advice import recovery_advice
-from orchestrator.core.model.entities import Event
+from orchestrator.core.insights.recovery_advice import advise_on_recovery
+from orchestrator.core.model.entities import JobEvent
 from workers.contract.messages import FailureClass, FollowUp, Incident
 
 TITLES = {
@@ -77,7 +77,7 @@ PHASES = {
 }
 
 
-class Phase(NamedTuple):
+class RecoveryPhaseRow(NamedTuple):
     name: str
     color: str
     result: str
@@ -89,7 +89,7 @@ class Phase(NamedTuple):
 class IncidentView:
     record: Incident
     cost: float | None = None
-    warnings: Sequence[Event] = ()  # about its resume
+    warnings: Sequence[JobEvent] = ()  # about its resume
 
     @property
     def href(self) -> str:
@@ -124,14 +124,14 @@ class IncidentView:
 
     @property
     def advice(self) -> str:
-        return recovery_advice(self.record)
+        return advise_on_recovery(self.record)
 
     @property
-    def phases(self) -> list[Phase]:
-        phases: list[Phase] = []
+    def phases(self) -> list[RecoveryPhaseRow]:
+        phases: list[RecoveryPhaseRow] = []
         for name, words in PHASES.items():
             if name in self.record.phases_ms and (name != "first_step" or self.record.recovery_seconds is not None):
-                phases.append(Phase(*words, sum(phase.ms for phase in phases), self.record.phases_ms[name]))
+                phases.append(RecoveryPhaseRow(*words, sum(phase.ms for phase in phases), self.record.phases_ms[name]))
         return phases
 
     @property
@@ -144,14 +144,14 @@ class IncidentView:
         return [(ranks, self.record.stacks[ranks[0]]) for ranks in groups]
 
 
-def frequent_node(incidents: Sequence[Incident]) -> tuple[str, int] | None:
+def find_most_blamed_node(incidents: Sequence[Incident]) -> tuple[str, int] | None:
     """Return the node with the most infrastructure failures and their number, if it has several, and at least half of them."""
     names = [each.blamed_node_name for each in incidents if each.kind is FailureClass.INFRASTRUCTURE and not each.drill]
     most = Counter(filter(None, names)).most_common(1)
     return most[0] if most and most[0][1] >= max(2, len(names) / 2) else None
 
 
-def longest(incidents: Sequence[Incident]) -> IncidentView | None:
+def find_longest_recovery(incidents: Sequence[Incident]) -> IncidentView | None:
     """Return the longest recovery, if there are several."""
     recovered = [each for each in incidents if each.recovery_seconds is not None]
     return IncidentView(max(recovered, key=lambda each: each.recovery_seconds or 0)) if recovered[1:] else None

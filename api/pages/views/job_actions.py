@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from keepstep.schemas.drills import Fault
-from orchestrator.core.lifecycle.allowed_requests import Effect, Verb, effect
+from keepstep.schemas.drills import DrillFault
+from orchestrator.core.lifecycle.allowed_requests import JobVerb, VerbEffect, find_verb_effect
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.model.states import DesiredJobState, JobState
 
-FAULTS: dict[Fault, str] = {
+FAULTS: dict[DrillFault, str] = {
     "kill": "Kill the rank",
     "stop": "Freeze the rank with SIGSTOP",
     "hang": "Make the rank hang",
@@ -16,10 +16,10 @@ FAULTS: dict[Fault, str] = {
     "agent": "Kill the agent on the rank’s node",
     "corrupt_checkpoint": "Damage the newest checkpoint for good",
 }
-ORDER = (Verb.SUSPEND, Verb.RESUME, Verb.RETRY, Verb.CANCEL, Verb.DELETE)  # the harmful ones last
+ORDER = (JobVerb.SUSPEND, JobVerb.RESUME, JobVerb.RETRY, JobVerb.CANCEL, JobVerb.DELETE)  # the harmful ones last
 
 
-def offered(job: Job) -> list[str]:
+def list_job_actions(job: Job) -> list[str]:
     """Return the actions that would change the job now."""
-    trains = job.state is JobState.RUNNING and job.desired is Desired.RUN and job.set_state is None
-    return ["drill"] * trains + [str(verb) for verb in ORDER if effect(verb, job) is Effect.DOES]
+    trains = job.state is JobState.RUNNING and job.desired is DesiredJobState.RUN and job.set_state is None
+    return ["drill"] * trains + [str(verb) for verb in ORDER if find_verb_effect(verb, job) is VerbEffect.DOES]

@@ -6,14 +6,14 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from api.pages.charts.strips import rail
+from api.pages.charts.strips import draw_progress_bar
 from api.pages.formats import ago, count, plural
-from keepstep.common.formatting.speed import speed
+from keepstep.common.formatting.speed import format_speed
 from keepstep.reasons import Reason
-from orchestrator.core.ledger.cost_forecast import CostForecast, CostStop, estimate_stop_time
-from orchestrator.core.ledger.totals import Totals
+from orchestrator.core.ledger.cost_forecast import CostForecast, ProjectedCostStop, estimate_stop_time
+from orchestrator.core.ledger.totals import LedgerTotals
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.core.placement.estimates import estimated_start, steps_per_second
 from orchestrator.core.spec.sections import Resources
 
@@ -21,37 +21,47 @@ FIRST_WORD = re.compile(r"^[a-z]+(?=[ :,]|$)")  # not a field or a file, whose c
 
 
 @dataclass(frozen=True)
-class Row:
+class JobRow:
     """Texts are empty if there is nothing to say. ``ends_at``: an estimate in Unix seconds."""
 
     job: Job
-    totals: Totals
+    totals: LedgerTotals
     size: str
     rail: str
     progress: str
     speed: str
     why: str
     ends_at: float | None
-    cost_stop: CostStop | None
+    cost_stop: ProjectedCostStop | None
 
 
-def row(job: Job, totals: Totals, forecast: CostForecast, incident_steps: Sequence[int], now: float) -> Row:
+def build_job_row(job: Job, totals: LedgerTotals, forecast: CostForecast, incident_steps: Sequence[int], now: float) -> JobRow:
     goal = job.spec.success.steps
-    picture = rail(job.step, goal, incident_steps) if goal and job.step is not None and not job.state.final else ""
-    pace = speed(steps_per_second(job))
+    picture = draw_progress_bar(job.step, goal, incident_steps) if goal and job.step is not None and not job.state.final else ""
+    pace = format_speed(steps_per_second(job))
     kind = f"{job.kind.capitalize()}, each job " * (job.set_state is not None)
     ends_at = estimate_stop_time(job, forecast, now)
-    return Row(job, totals, kind + size(job.spec.resources), picture, progress(job), pace, why(job, now), ends_at, forecast.stop)
+    return JobRow(
+        job,
+        totals,
+        kind + describe_size(job.spec.resources),
+        picture,
+        describe_progress(job),
+        pace,
+        explain_state(job, now),
+        ends_at,
+        forecast.stop,
+    )
 
 
-def size(resources: Resources) -> str:
+def describe_size(resources: Resources) -> str:
     if not resources.gpus_per_node:
         return f"{plural(resources.nodes, 'node')}, no GPU"
     gpus = plural(resources.gpus_per_node, "GPU")
     return gpus if resources.nodes == 1 else f"{resources.nodes} \N{MULTIPLICATION SIGN} {gpus}"
 
 
-def progress(job: Job) -> str:
+def describe_progress(job: Job) -> str:
     goal = job.spec.success.steps
     if job.step is None:
         return ""
@@ -60,11 +70,11 @@ def progress(job: Job) -> str:
     return f"{min(100 * job.step // goal, 100)}% · step {count(job.step)} of {count(goal)}"
 
 
-def why(job: Job, now: float) -> str:
+def explain_state(job: Job, now: float) -> str:
     """Explain the job's state, unless state and progress say it all."""
     if job.state in (JobState.SUCCEEDED, JobState.CANCELLED) and job.set_state is None and job.reason != Reason.PARENT_ENDED:
         return ""
-    if job.set_state is None and job.state is JobState.RUNNING and job.desired is Desired.RUN and job.unreachable_since is None:
+    if job.set_state is None and job.state is JobState.RUNNING and job.desired is DesiredJobState.RUN and job.unreachable_since is None:
         return "It has reported no steps." if job.step is None else ""
     parts = job.message.split("; ")
     if (start := estimated_start(job, now)) is not None:

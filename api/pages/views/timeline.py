@@ -9,10 +9,10 @@ from itertools import accumulate
 from markupsafe import escape
 
 from api.pages import formats
-from api.pages.charts.axes import Scale
-from api.pages.charts.timeline import Mark, Point, Timeline
+from api.pages.charts.axes import AxisScale
+from api.pages.charts.timeline import IncidentMarker, JobTimeline, TimelinePoint
 from api.pages.views.incidents import IncidentView
-from orchestrator.core.model.entities import Attempt, Checkpoint, Job
+from orchestrator.core.model.entities import Attempt, Job, TrackedCheckpoint
 from orchestrator.core.model.states import JobState
 from workers.contract.messages import Incident
 
@@ -22,12 +22,12 @@ MARGIN = 0.05  # of the range, before the last incident
 
 
 @dataclass(frozen=True)
-class Curve:
+class TimelineCurve:
     """One of the job's metrics, which are ``names``. ``problem``: why they could not be read."""
 
     name: str | None = None
     names: Sequence[str] = ()
-    points: Sequence[Point] = ()
+    points: Sequence[TimelinePoint] = ()
     problem: str = ""
 
     @property
@@ -38,48 +38,53 @@ class Curve:
         return sorted(name for name, size in zip(names, sizes, strict=True) if size <= MENU_BYTES)
 
 
-def main_metric(names: Collection[str]) -> str | None:
+def choose_main_metric(names: Collection[str]) -> str | None:
     """Return the name that looks most like the training loss."""
     return min(names, key=lambda name: (name != "loss", "loss" not in name.lower(), "train" not in name.lower(), name), default=None)
 
 
-def ranges(job: Job, attempts: Sequence[Attempt], incidents: Sequence[Incident], now: float) -> dict[str, tuple[str, Scale]]:
+def list_time_ranges(job: Job, attempts: Sequence[Attempt], incidents: Sequence[Incident], now: float) -> dict[str, tuple[str, AxisScale]]:
     """Return the label and the time axis of each range that differs from the whole run."""
     start = attempts[0].created_at
     end = max(start + 0.001, job.ended_at or (job.suspended_at if job.state is JobState.SUSPENDED else None) or now)
-    found = {"all": ("Whole run", Scale(start, end))}
-    found |= {key: (label, Scale(end - seconds, end)) for key, (label, seconds) in RECENT.items() if seconds < end - start}
+    found = {"all": ("Whole run", AxisScale(start, end))}
+    found |= {key: (label, AxisScale(end - seconds, end)) for key, (label, seconds) in RECENT.items() if seconds < end - start}
     if incidents and (at := incidents[-1].at) < end and (incidents[-1].recovered_at or not job.state.final):
-        found["incident"] = ("Since the last incident", Scale(at - MARGIN * (end - at), end))
+        found["incident"] = ("Since the last incident", AxisScale(at - MARGIN * (end - at), end))
     return found
 
 
-def timeline(
-    axis: Scale, attempts: Sequence[Attempt], incidents: Sequence[Incident], checkpoints: Sequence[Checkpoint], curve: Curve, now: float
-) -> Timeline:
+def build_timeline(
+    axis: AxisScale,
+    attempts: Sequence[Attempt],
+    incidents: Sequence[Incident],
+    checkpoints: Sequence[TrackedCheckpoint],
+    curve: TimelineCurve,
+    now: float,
+) -> JobTimeline:
     spans = {attempt.number: (attempt.created_at, attempt.ended_at or axis.high) for attempt in attempts}
     gaps = zip([end for _, end in spans.values()], [*(attempt.created_at for attempt in attempts[1:]), axis.high], strict=True)
     starts = [(each.created_at, each.started_at or each.ended_at or axis.high) for each in attempts]
     recoveries = [(each.at, each.recovered_at or axis.high) for each in incidents]
     saves = [each for each in checkpoints if each.committed_at >= axis.low]
-    return Timeline(
+    return JobTimeline(
         axis,
         attempts={number: span for number, span in spans.items() if span[1] > axis.low},
-        waits=[gap for gap in gaps if _visible(axis, *gap)],
-        starts=[span for span in starts if _visible(axis, *span)],
-        recoveries=[span for span in recoveries if _visible(axis, *span)],
+        waits=[gap for gap in gaps if _is_visible(axis, *gap)],
+        starts=[span for span in starts if _is_visible(axis, *span)],
+        recoveries=[span for span in recoveries if _is_visible(axis, *span)],
         saves=[each.committed_at for each in saves if each.problem is None],
         damaged=[each.committed_at for each in saves if each.problem is not None],
-        marks=[_mark(each, now) for each in incidents if each.at >= axis.low],
+        marks=[_build_marker(each, now) for each in incidents if each.at >= axis.low],
         points=curve.points,
     )
 
 
-def _visible(axis: Scale, start: float, end: float) -> bool:
+def _is_visible(axis: AxisScale, start: float, end: float) -> bool:
     return axis.share(end) - axis.share(start) > 0.002
 
 
-def _mark(incident: Incident, now: float) -> Mark:
+def _build_marker(incident: Incident, now: float) -> IncidentMarker:
     view, seconds = IncidentView(incident), incident.recovery_seconds
     text = f"{formats.when(incident.at, now)}: {view.title}." + ("" if seconds is None else f" Back after {formats.duration(seconds)}.")
-    return Mark(incident.at, view.shape, view.href, text, float("inf") if incident.recovered_at is None else seconds or 0.0)
+    return IncidentMarker(incident.at, view.shape, view.href, text, float("inf") if incident.recovered_at is None else seconds or 0.0)

@@ -9,14 +9,14 @@ from datetime import date, timedelta
 from typing import NamedTuple
 
 from api.pages import formats
-from api.pages.charts.lines import Axis, Chart, Point, Series
+from api.pages.charts.lines import ChartAxis, ChartPoint, ChartSeries, LineChart
 from api.pages.views.performance import USES
 from keepstep.common.formatting.ledger_buckets import OVERHEAD
 from keepstep.common.formatting.units import format_amount
-from orchestrator.core.ledger.idle_gpus import Idle, IdleReport
-from orchestrator.core.ledger.totals import FAILURES, WASTES, Totals
-from orchestrator.core.model.periods import Buckets
-from orchestrator.services.jobs.results.costs import UsageGroup
+from orchestrator.core.ledger.idle_gpus import IdleGpuReport, IdleGpuTime
+from orchestrator.core.ledger.totals import FAILURES, WASTES, LedgerTotals
+from orchestrator.core.model.periods import BucketAmounts
+from orchestrator.services.jobs.results.costs import UsageSubtotal
 from workers.contract.timesheet import Bucket
 
 GPU_HOURS, CPU_HOURS = "GPU hours", "CPU hours"
@@ -37,7 +37,7 @@ MEANINGS = {
 }
 
 
-class Part(NamedTuple):
+class UsageShare(NamedTuple):
     color: str
     name: str
     explanation: str
@@ -46,7 +46,7 @@ class Part(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Unit:
+class UsageUnit:
     """A currency, GPU hours or CPU hours."""
 
     name: str
@@ -55,21 +55,21 @@ class Unit:
     def is_money(self) -> bool:
         return self.name not in (GPU_HOURS, CPU_HOURS)
 
-    def _amounts(self, totals: Totals) -> Buckets:
+    def _amounts(self, totals: LedgerTotals) -> BucketAmounts:
         return {GPU_HOURS: totals.gpu_hours, CPU_HOURS: totals.cpu_hours}.get(self.name, totals.costs)
 
-    def amount(self, totals: Totals, buckets: Iterable[Bucket] = Bucket) -> float | None:
+    def amount(self, totals: LedgerTotals, buckets: Iterable[Bucket] = Bucket) -> float | None:
         """Return None if all prices are missing."""
         return totals.cost(buckets) if self.is_money else sum(self._amounts(totals).get(bucket, 0.0) for bucket in buckets)
 
-    def lost(self, totals: Totals) -> float | None:
+    def lost(self, totals: LedgerTotals) -> float | None:
         return self.amount(totals, FAILURES)
 
-    def overhead(self, totals: Totals) -> float | None:
+    def overhead(self, totals: LedgerTotals) -> float | None:
         """Return what was neither training, nor lost to failures, nor unmeasured."""
         return self.amount(totals, map(Bucket, OVERHEAD))
 
-    def idle(self, idle: Idle | None) -> float | None:
+    def idle(self, idle: IdleGpuTime | None) -> float | None:
         return None if idle is None or self.name == CPU_HOURS else idle.cost if self.is_money else idle.gpu_hours
 
     def number(self, amount: float | None) -> str:
@@ -79,38 +79,38 @@ class Unit:
     def text(self, amount: float | None) -> str:
         return self.number(amount) if self.is_money else f"{self.number(amount)} {self.name}"
 
-    def parts(self, totals: Totals) -> list[Part]:
+    def parts(self, totals: LedgerTotals) -> list[UsageShare]:
         """Return what the amount was spent on. The shares add up to 1."""
         return [
-            Part(color, name[0].upper() + name[1:], MEANINGS[color], self.amount(totals, buckets) or 0.0, totals.basis.share(buckets))
+            UsageShare(color, name[0].upper() + name[1:], MEANINGS[color], self.amount(totals, buckets) or 0.0, totals.basis.share(buckets))
             for color, (name, buckets) in USES.items()
             if totals.basis.share(buckets) or self.amount(totals, buckets)
         ]
 
 
-def idle_parts(idle: Idle) -> list[Part]:
+def split_gpu_hours(idle: IdleGpuTime) -> list[UsageShare]:
     """Split the cluster's GPU hours."""
     parts = (
         ("compute", "Held by jobs", "", idle.capacity_gpu_hours - idle.gpu_hours),
         ("between", "Idle and free", "no job asked for them, or none fit", idle.gpu_hours - idle.cordoned_gpu_hours),
         ("lost", "Idle and out of service", "their node was sick, or taken out by a person", idle.cordoned_gpu_hours),
     )
-    return [Part(*part, part[-1] / idle.capacity_gpu_hours) for part in parts if part[-1] > 0]
+    return [UsageShare(*part, part[-1] / idle.capacity_gpu_hours) for part in parts if part[-1] > 0]
 
 
-def unit_of(totals: Totals, idle: IdleReport | None, currency: str | None) -> Unit:
+def choose_unit(totals: LedgerTotals, idle: IdleGpuReport | None, currency: str | None) -> UsageUnit:
     """Prefer money, then GPU hours."""
     if currency and (totals.costs or (idle and idle.total.cost is not None and not totals.held_s)):
-        return Unit(currency)
-    return Unit(GPU_HOURS if any(totals.gpu_hours.values()) or not totals.held_s else CPU_HOURS)
+        return UsageUnit(currency)
+    return UsageUnit(GPU_HOURS if any(totals.gpu_hours.values()) or not totals.held_s else CPU_HOURS)
 
 
-def waste_name(totals: Totals) -> str:
+def waste_name(totals: LedgerTotals) -> str:
     waste = totals.largest_waste
     return "" if waste is None else "No steps reported" if waste.kind == Bucket.UNMEASURED else WASTES[waste.kind][1]
 
 
-def periods(today: date) -> dict[str, tuple[date, date]]:
+def list_periods(today: date) -> dict[str, tuple[date, date]]:
     """Return the first and last day of each period on offer."""
     end_of_last_month = today.replace(day=1) - timedelta(1)
     return {
@@ -122,23 +122,23 @@ def periods(today: date) -> dict[str, tuple[date, date]]:
     }
 
 
-def day_name(day: date) -> str:
+def format_day(day: date) -> str:
     return f"{day:%b} {day.day}"
 
 
-def every_day(groups: Sequence[UsageGroup], first: date, last: date) -> list[UsageGroup]:
+def fill_missing_days(groups: Sequence[UsageSubtotal], first: date, last: date) -> list[UsageSubtotal]:
     """Add the days from ``first`` to ``last`` on which no job ran."""
     days = (str(first + timedelta(number)) for number in range((last - first).days + 1))
-    found = {day: UsageGroup(day, None, Totals()) for day in days} | {group.key or "": group for group in groups}
+    found = {day: UsageSubtotal(day, None, LedgerTotals()) for day in days} | {group.key or "": group for group in groups}
     return [found[day] for day in sorted(found)]
 
 
-def chart(days: Sequence[UsageGroup], idle: IdleReport | None, unit: Unit) -> Chart:
+def build_usage_chart(days: Sequence[UsageSubtotal], idle: IdleGpuReport | None, unit: UsageUnit) -> LineChart:
     """``days``: oldest first. A day without a price or without a record of idle GPUs is a gap."""
     xs = [date.fromisoformat(day.key or "").toordinal() for day in days]
     lines = {"All jobs": [unit.amount(day.totals) for day in days], "Of that, lost to failures": [unit.lost(day.totals) for day in days]}
     if idle and idle.total.capacity_gpu_hours and unit.idle(idle.total) is not None:
         lines["Idle GPUs"] = [unit.idle(idle.days.get(day.key or "")) for day in days]
-    x = Axis("Day (UTC)", lambda x: day_name(date.fromordinal(int(x))), xs[:: math.ceil(len(xs) / DAY_TICKS) or 1])
-    series = [Series(name, [Point(x, y) for x, y in zip(xs, values, strict=True)]) for name, values in lines.items()]
-    return Chart("Cost per day" if unit.is_money else "Usage per day", x, Axis(unit.name, unit.number, from_zero=True), series)
+    x = ChartAxis("Day (UTC)", lambda x: format_day(date.fromordinal(int(x))), xs[:: math.ceil(len(xs) / DAY_TICKS) or 1])
+    series = [ChartSeries(name, [ChartPoint(x, y) for x, y in zip(xs, values, strict=True)]) for name, values in lines.items()]
+    return LineChart("Cost per day" if unit.is_money else "Usage per day", x, ChartAxis(unit.name, unit.number, from_zero=True), series)

@@ -9,69 +9,75 @@ from pydantic import Field
 
 from api.http import threads
 from api.http.body import no_fields
-from api.http.errors import documented
+from api.http.errors import error_responses
 from api.http.pagination import Page
 from api.http.request_limits import reserve_memory
-from api.http.streaming import Stream
-from api.rest.dependencies import Cursor, Limit, Ref, ServerContext
-from api.rest.serializers.jobs import checkpoint_answer
+from api.http.streaming import GuardedStreamResponse
+from api.rest.dependencies import CursorParam, JobRefParam, LimitParam, ServerContext
+from api.rest.serializers.jobs import serialize_checkpoint
 from keepstep import schemas
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(prefix="/jobs/{ref}/checkpoints", tags=["checkpoints"], responses=documented(404, 409, 422), route_class=threads.Route)
-Step = Annotated[
+router = APIRouter(
+    prefix="/jobs/{ref}/checkpoints", tags=["checkpoints"], responses=error_responses(404, 409, 422), route_class=threads.PooledRoute
+)
+StepParam = Annotated[
     Annotated[int, Field(ge=0, lt=2**63)] | Literal["latest"],
     Path(description="A step, 0 to 2^63 - 1, or `latest`: the newest checkpoint that is not known to be damaged or ruined by NaN."),
 ]
 
 
-def _resolve(here: UseCases, ref: str, step: Step) -> tuple[str, int]:
+def _resolve(here: UseCases, ref: str, step: StepParam) -> tuple[str, int]:
     """Return the job's id, and the step as a number."""
     job = here.service.job(ref)
     return job.id, here.checkpoints.latest_step(job) if step == "latest" else step
 
 
 @router.get("", summary="List a job's checkpoints")
-def checkpoints(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[schemas.Checkpoint]:
+def checkpoints(here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Checkpoint]:
     """Newest first, each with the result of its last verification. A sweep has those of its best member."""
     items, following = here.queries.checkpoints(here.service.job(ref).results_id, limit, cursor)
-    return Page[schemas.Checkpoint](items=[checkpoint_answer(record) for record in items], next_cursor=following)
+    return Page[schemas.Checkpoint](items=[serialize_checkpoint(record) for record in items], next_cursor=following)
 
 
 @router.get("/{step}", summary="Get a checkpoint")
-def checkpoint(here: ServerContext, ref: Ref, step: Step) -> schemas.Checkpoint:
+def checkpoint(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
     """If a step has several checkpoints, all calls use the newest."""
-    return checkpoint_answer(here.checkpoints.checkpoint(*_resolve(here, ref, step)))
+    return serialize_checkpoint(here.checkpoints.checkpoint(*_resolve(here, ref, step)))
 
 
-@router.post("/{step}/verify", summary="Verify a checkpoint", dependencies=[no_fields], responses=documented(413))
-def verify(here: ServerContext, ref: Ref, step: Step) -> schemas.Checkpoint:
+@router.post("/{step}/verify", summary="Verify a checkpoint", dependencies=[no_fields], responses=error_responses(413))
+def verify(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
     """Reads every byte of the checkpoint, which may take minutes. `problem` describes any damage. Jobs never start from a damaged
     checkpoint."""
-    return checkpoint_answer(here.checkpoints.verify_checkpoint(*_resolve(here, ref, step)))
+    return serialize_checkpoint(here.checkpoints.verify_checkpoint(*_resolve(here, ref, step)))
 
 
-@router.post("/{step}/pin", summary="Pin a checkpoint", dependencies=[no_fields], responses=documented(409, 413))
-def pin(here: ServerContext, ref: Ref, step: Step) -> schemas.Checkpoint:
+@router.post("/{step}/pin", summary="Pin a checkpoint", dependencies=[no_fields], responses=error_responses(409, 413))
+def pin(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
     """KeepStep will not remove this checkpoint until you unpin it. Its job cannot be deleted either. Idempotent."""
-    return checkpoint_answer(here.checkpoints.pin_checkpoint(*_resolve(here, ref, step), pinned=True))
+    return serialize_checkpoint(here.checkpoints.pin_checkpoint(*_resolve(here, ref, step), pinned=True))
 
 
-@router.post("/{step}/unpin", summary="Unpin a checkpoint", dependencies=[no_fields], responses=documented(409, 413))
-def unpin(here: ServerContext, ref: Ref, step: Step) -> schemas.Checkpoint:
+@router.post("/{step}/unpin", summary="Unpin a checkpoint", dependencies=[no_fields], responses=error_responses(409, 413))
+def unpin(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
     """KeepStep may remove this checkpoint again. Returns 409 while another job needs it. Idempotent."""
-    return checkpoint_answer(here.checkpoints.pin_checkpoint(*_resolve(here, ref, step), pinned=False))
+    return serialize_checkpoint(here.checkpoints.pin_checkpoint(*_resolve(here, ref, step), pinned=False))
 
 
 @router.get(
-    "/{step}/download", summary="Download a checkpoint", response_class=Stream,
-    responses={200: {"description": "A tar file with the manifest and the safetensors files", "content": {"application/x-tar": {}}},
-               **documented(409)},
-)  # fmt: skip
-async def download(here: ServerContext, request: Request, ref: Ref, step: Step) -> Stream:
+    "/{step}/download",
+    summary="Download a checkpoint",
+    response_class=GuardedStreamResponse,
+    responses={
+        200: {"description": "A tar file with the manifest and the safetensors files", "content": {"application/x-tar": {}}},
+        **error_responses(409),
+    },
+)
+async def download(here: ServerContext, request: Request, ref: JobRefParam, step: StepParam) -> GuardedStreamResponse:
     """Verifies the data while sending it. If the checkpoint is damaged, the download ends early, before `Content-Length` bytes."""
     record, archive = await threads.DOWNLOADS.ask(lambda: here.checkpoints.checkpoint_archive(*_resolve(here, ref, step)))
     reserve_memory(request, archive.memory)
     name = f"{record.job_id}-step-{record.step}.tar"
     headers = {"Content-Length": str(archive.size), "Content-Disposition": f'attachment; filename="{name}"'}
-    return Stream(threads.DOWNLOADS.each(archive.chunks), media_type="application/x-tar", headers=headers)
+    return GuardedStreamResponse(threads.DOWNLOADS.each(archive.chunks), media_type="application/x-tar", headers=headers)

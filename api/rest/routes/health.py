@@ -10,14 +10,14 @@ from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
 
 from api.http import threads
-from api.http.errors import RETRY_AFTER_S, documented
+from api.http.errors import RETRY_AFTER_S, error_responses
 from api.rest.dependencies import ServerStatus
 from api.security import credentials
 from orchestrator.errors import Unavailable
 from orchestrator.services.accounts.users import SECRET
 from workers.contract.messages import SCHEMA
 
-router = APIRouter(tags=["health"], route_class=threads.Route)
+router = APIRouter(tags=["health"], route_class=threads.PooledRoute)
 MAX_PASS_AGE_S = 30.0
 NOT_CONNECTED = "the server is not connected to its cluster; server.log says why"
 
@@ -53,10 +53,10 @@ async def healthz() -> Health:
 
 async def _has_own_token(request: Request) -> bool:
     """Users' tokens do not count, because a health check must not wait for their lookup. A wrong one is delayed like any guess."""
-    known, given = credentials.of(request), request.headers.get("authorization", "").partition(" ")[2]
+    known, given = credentials.get_verifier(request), request.headers.get("authorization", "").partition(" ")[2]
     if not given or SECRET.fullmatch(given):
         return False
-    if await known.by_token(request, given.encode("latin-1")):
+    if await known.verify_token(request, given.encode("latin-1")):
         return True
     await known.refuse(request, "")
     return False
@@ -88,6 +88,6 @@ def readyz(status: ServerStatus, has_own_token: Annotated[bool, Depends(_has_own
     return JSONResponse(body.model_dump(), 503, headers={"Retry-After": str(RETRY_AFTER_S)})
 
 
-@router.get("/version", summary="Get the server's version", responses=documented())
+@router.get("/version", summary="Get the server's version", responses=error_responses())
 async def version() -> Version:
     return Version(version=installed("keepstep"), schema_version=SCHEMA)

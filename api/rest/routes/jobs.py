@@ -10,26 +10,26 @@ from fastapi import APIRouter, Depends, Header, Query, Request, Response
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, StringConstraints, TypeAdapter, ValidationError, model_validator
 
 from api.http import threads
-from api.http.body import documented as body
 from api.http.body import json_body, no_fields
-from api.http.errors import documented, invalid
+from api.http.body import request_body as body
+from api.http.errors import error_responses, validation_error
 from api.http.pagination import Page
-from api.rest.dependencies import Cursor, Limit, Ref, ServerContext
-from api.rest.serializers.jobs import job_answer, plan_answer
-from api.rest.submissions import Submission, describe_body, read_submission, store_code
+from api.rest.dependencies import CursorParam, JobRefParam, LimitParam, ServerContext
+from api.rest.serializers.jobs import serialize_job, serialize_plan
+from api.rest.submissions import JobSubmission, describe_body, read_submission, store_code
 from keepstep import schemas
-from keepstep.schemas.drills import Fault
+from keepstep.schemas.drills import DrillFault
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
-from orchestrator.core.spec.job_spec import JobSpec, without_values
+from orchestrator.core.spec.job_spec import JobSpec, split_secret_values
 from orchestrator.core.spec.sections import FOLLOW_GPUS, MAX_WORLD_SIZE
-from orchestrator.core.spec.value_types import LabelName, LabelValue, OrLatest, refuse
-from orchestrator.core.submission.spec_defaults import chosen_values, open_fields
+from orchestrator.core.spec.value_types import LabelName, LabelValue, OrLatest, make_spec_error
+from orchestrator.core.submission.spec_defaults import chosen_values, list_unset_fields
 from orchestrator.services.secrets import masking_warnings
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(prefix="/jobs", tags=["jobs"], route_class=threads.Route)
-ADMISSION = threads.Threads("admission")
+router = APIRouter(prefix="/jobs", tags=["jobs"], route_class=threads.PooledRoute)
+ADMISSION = threads.RequestPool("admission")
 LABELS = TypeAdapter(dict[LabelName, LabelValue])
 
 
@@ -45,7 +45,7 @@ class CancelRequest(BaseModel):
     @model_validator(mode="after")
     def _one_of_both(self) -> CancelRequest:
         if self.force and self.grace_s is not None:
-            raise refuse("use either force or grace_s, not both; force means a grace of 0 s", "force")
+            raise make_spec_error("use either force or grace_s, not both; force means a grace of 0 s", "force")
         return self
 
 
@@ -72,7 +72,7 @@ class RetryRequest(BaseModel):
     @model_validator(mode="after")
     def _one_command(self) -> RetryRequest:
         if self.command is not None and "command" in self.set:
-            raise refuse("is also in `set`; give it only once", "command")
+            raise make_spec_error("is also in `set`; give it only once", "command")
         return self
 
 
@@ -92,9 +92,13 @@ class ChangeRequest(BaseModel):
     @model_validator(mode="after")
     def _has_a_change(self) -> ChangeRequest:
         if self.preemptible is False:
-            raise refuse("can only become true, because the job may hold borrowed GPUs; cancel it, and retry it with false", "preemptible")
+            raise make_spec_error(
+                "can only become true, because the job may hold borrowed GPUs; cancel it, and retry it with false", "preemptible"
+            )
         if "max_cost" not in self.model_fields_set and not self.preemptible and not self.set:
-            raise refuse("is required unless you set preemptible or other fields; give an amount, or null for no limit", "max_cost")
+            raise make_spec_error(
+                "is required unless you set preemptible or other fields; give an amount, or null for no limit", "max_cost"
+            )
         return self
 
 
@@ -102,7 +106,7 @@ class DrillRequest(BaseModel):
     """The fault to inject."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
-    fault: Fault = Field(
+    fault: DrillFault = Field(
         description="kill: send SIGKILL to the rank. stop: send SIGSTOP to the rank. hang: block the rank's main thread forever. oom: let "
         "the rank run out of memory in a small cgroup, or raise MemoryError if KeepStep cannot create one. exit: let the rank exit. agent: "
         "kill the agent on the rank's node. corrupt_checkpoint: change one byte of the newest complete checkpoint (ignores `rank`), "
@@ -111,10 +115,10 @@ class DrillRequest(BaseModel):
     rank: int = Field(0, ge=0, lt=MAX_WORLD_SIZE, description=f"The affected rank, 0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.")
 
 
-Submitted = Annotated[Submission, Depends(read_submission, scope="function")]
+SubmissionBody = Annotated[JobSubmission, Depends(read_submission, scope="function")]
 
 
-async def _with_bundle(here: ServerContext, submitted: Submitted) -> JobSpec:
+async def _with_bundle(here: ServerContext, submitted: SubmissionBody) -> JobSpec:
     spec = submitted.spec
     if submitted.code is not None:
         await ADMISSION.run(here.validator.check_before_storing, spec, submitted.code.files)
@@ -130,12 +134,14 @@ async def _keep_bundle(here: UseCases, sha256: object) -> None:
         await threads.BUNDLES.ask(here.bundles.renew, sha256)
 
 
-async def _changed(here: ServerContext, asked: Annotated[RetryRequest, Depends(json_body(RetryRequest, required=False))]) -> RetryRequest:
+async def _keep_retry_bundle(
+    here: ServerContext, asked: Annotated[RetryRequest, Depends(json_body(RetryRequest, required=False))]
+) -> RetryRequest:
     await _keep_bundle(here, asked.set.get("bundle"))
     return asked
 
 
-Key = Annotated[
+IdempotencyKeyHeader = Annotated[
     str | None,
     Header(
         alias="Idempotency-Key",
@@ -149,12 +155,22 @@ Key = Annotated[
 
 
 @router.post(
-    "", status_code=201, summary="Submit a job", response_model=schemas.Job,
-    responses={200: {"model": schemas.Job, "description": "The existing job with this Idempotency-Key"}, **documented(400, 409, 413, 422)},
+    "",
+    status_code=201,
+    summary="Submit a job",
+    response_model=schemas.Job,
+    responses={
+        200: {"model": schemas.Job, "description": "The existing job with this Idempotency-Key"},
+        **error_responses(400, 409, 413, 422),
+    },
     openapi_extra=describe_body(),
-)  # fmt: skip
+)
 def submit(
-    here: ServerContext, request: Request, response: Response, spec: Annotated[JobSpec, Depends(_with_bundle)], key: Key = None
+    here: ServerContext,
+    request: Request,
+    response: Response,
+    spec: Annotated[JobSpec, Depends(_with_bundle)],
+    key: IdempotencyKeyHeader = None,
 ) -> schemas.Job:
     """Send a form with the job file as `spec`, and a zip or tar.gz of your folder's content as `code`:
     `curl -F spec=@job.yaml -F code=@code.zip`. If the job needs no code or names a `bundle`, the body can be just the spec, in JSON or
@@ -162,51 +178,51 @@ def submit(
 
     Returns 201 with the new job. If you repeat a request with the same `Idempotency-Key`, returns 200 with the
     existing job, or 409 if the body is different. A job that no node can run is accepted with the reason `WaitingForNodes`."""
-    job, created = here.submission.submit(spec, idempotency_key=key, body_hash=fingerprint(spec))
-    return _made(here, request, response, job, created)
+    job, created = here.submission.submit(spec, idempotency_key=key, body_hash=fingerprint_spec(spec))
+    return _submission_response(here, request, response, job, created)
 
 
-def _out(here: UseCases, job: Job) -> schemas.Job:
-    return _all_out(here, [job])[0]
+def _job_response(here: UseCases, job: Job) -> schemas.Job:
+    return _job_responses(here, [job])[0]
 
 
-def _all_out(here: UseCases, jobs: list[Job]) -> list[schemas.Job]:
+def _job_responses(here: UseCases, jobs: list[Job]) -> list[schemas.Job]:
     warnings = here.queries.warnings([job.id for job in jobs])
     forecasts = here.costs.forecast(jobs, only_limited=True)
-    return [job_answer(job, warnings[job.id], here.folder_of(job), forecasts[job.id], here.clock.now()) for job in jobs]
+    return [serialize_job(job, warnings[job.id], here.folder_of(job), forecasts[job.id], here.clock.now()) for job in jobs]
 
 
-def _made(here: UseCases, request: Request, response: Response, job: Job, created: bool) -> schemas.Job:
+def _submission_response(here: UseCases, request: Request, response: Response, job: Job, created: bool) -> schemas.Job:
     response.status_code = 201 if created else 200
     response.headers["Location"] = str(request.app.url_path_for("job", ref=job.id))
-    return _out(here, job)
+    return _job_response(here, job)
 
 
-def fingerprint(spec: JobSpec) -> str:
+def fingerprint_spec(spec: JobSpec) -> str:
     """Return a hash that is the same for equivalent specs, even if a later version adds fields. Covers only the names of secrets, because a
     short value could be guessed from its hash."""
-    known = without_values(spec)[0].model_dump(mode="json", exclude_defaults=True)
+    known = split_secret_values(spec)[0].model_dump(mode="json", exclude_defaults=True)
     known["framework"] = spec.framework  # it had no default in release 0.2
     if spec.resources.gpus_per_node:  # then asking for one rank differs from leaving that open
         known["resources"] |= spec.resources.model_dump(include=set(FOLLOW_GPUS), exclude_unset=True)
     return hashlib.sha256(json.dumps(known, sort_keys=True).encode()).hexdigest()
 
 
-@router.post("/plan", summary="Plan a job", responses=documented(400, 413, 422), openapi_extra=describe_body())
-def plan(here: ServerContext, submitted: Submitted) -> schemas.Plan:
+@router.post("/plan", summary="Plan a job", responses=error_responses(400, 413, 422), openapi_extra=describe_body())
+def plan(here: ServerContext, submitted: SubmissionBody) -> schemas.Plan:
     """Takes the same body as a submit, and checks it. Returns where the job would run now, or why it would wait. Stores nothing."""
     spec = here.validator.with_defaults(submitted.spec)
-    chosen = chosen_values(spec, open_fields(submitted.spec))
+    chosen = chosen_values(spec, list_unset_fields(submitted.spec))
     warnings = here.validator.check_script(spec, submitted.code.files if submitted.code else None)
-    warnings += masking_warnings(without_values(spec)[1])
-    return plan_answer(here.planner.plan(spec), here.validator.starts_from(spec), here.validator.caveat(spec), chosen, warnings)
+    warnings += masking_warnings(split_secret_values(spec)[1])
+    return serialize_plan(here.planner.plan(spec), here.validator.starts_from(spec), here.validator.caveat(spec), chosen, warnings)
 
 
-@router.get("", summary="List jobs", responses=documented(404, 409, 422))
+@router.get("", summary="List jobs", responses=error_responses(404, 409, 422))
 def jobs(
     here: ServerContext,
-    limit: Limit = 50,
-    cursor: Cursor = None,
+    limit: LimitParam = 50,
+    cursor: CursorParam = None,
     state: Annotated[JobState | None, Query(description=f"Only jobs in this state: {', '.join(JobState)}.")] = None,
     label: Annotated[
         list[Annotated[str, StringConstraints(max_length=264)]] | None,
@@ -223,21 +239,21 @@ def jobs(
     """Newest first, unless you set `active_first`. A sweep or study is one item. Its members appear only with `member_of`."""
     owner = member_of and here.service.job(member_of).id
     page, following = here.queries.jobs(state, parse_labels(label or []), limit, cursor, q, active_first, project, owner, user)
-    return Page[schemas.Job](items=_all_out(here, page), next_cursor=following)
+    return Page[schemas.Job](items=_job_responses(here, page), next_cursor=following)
 
 
 def parse_labels(given: list[str]) -> dict[str, str]:
     pairs = [text.partition("=") for text in given]
-    bad = [text for text, (name, equals, value) in zip(given, pairs, strict=True) if not (equals and _possible(name, value))]
+    bad = [text for text, (name, equals, value) in zip(given, pairs, strict=True) if not (equals and _is_valid_label(name, value))]
     if bad:
         message = f"{bad[0][:100]!r} must be name=value, with a valid label name and value"
-        raise invalid([schemas.FieldProblem(field="label", message=message)])
+        raise validation_error([schemas.FieldProblem(field="label", message=message)])
     if len({name for name, _, _ in pairs}) < len(pairs):
-        raise invalid([schemas.FieldProblem(field="label", message="use each label name only once; a job has one value per name")])
+        raise validation_error([schemas.FieldProblem(field="label", message="use each label name only once; a job has one value per name")])
     return {name: value for name, _, value in pairs}
 
 
-def _possible(name: str, value: str) -> bool:
+def _is_valid_label(name: str, value: str) -> bool:
     try:
         LABELS.validate_python({name: value})
     except ValidationError:
@@ -245,14 +261,14 @@ def _possible(name: str, value: str) -> bool:
     return True
 
 
-@router.get("/{ref}", summary="Get a job", responses=documented(404, 409, 422))
-def job(here: ServerContext, ref: Ref) -> schemas.Job:
+@router.get("/{ref}", summary="Get a job", responses=error_responses(404, 409, 422))
+def job(here: ServerContext, ref: JobRefParam) -> schemas.Job:
     """Returns the job with this id or name."""
-    return _out(here, here.service.job(ref))
+    return _job_response(here, here.service.job(ref))
 
 
-@router.post("/{ref}", summary="Change an active job", responses=documented(404, 409, 413, 422), openapi_extra=body(ChangeRequest))
-def change(here: ServerContext, ref: Ref, asked: Annotated[ChangeRequest, Depends(json_body(ChangeRequest))]) -> schemas.Job:
+@router.post("/{ref}", summary="Change an active job", responses=error_responses(404, 409, 413, 422), openapi_extra=body(ChangeRequest))
+def change(here: ServerContext, ref: JobRefParam, asked: Annotated[ChangeRequest, Depends(json_body(ChangeRequest))]) -> schemas.Job:
     """Changes the budgets, priority, secrets or cost limit of a job or sweep, or lets it borrow GPUs. If its old limit has suspended it,
     it resumes by itself. Returns 409 if it has ended, or has spent the new limit too."""
     changed = here.service.one(ref)
@@ -262,69 +278,75 @@ def change(here: ServerContext, ref: Ref, asked: Annotated[ChangeRequest, Depend
         changed = here.service.set_max_cost(changed.id, asked.max_cost)
     if asked.preemptible:
         changed = here.service.make_preemptible(changed.id)
-    return _out(here, changed)
+    return _job_response(here, changed)
 
 
 @router.post(
-    "/{ref}/cancel", summary="Cancel a job", responses=documented(404, 409, 413, 422), openapi_extra=body(CancelRequest, required=False)
+    "/{ref}/cancel",
+    summary="Cancel a job",
+    responses=error_responses(404, 409, 413, 422),
+    openapi_extra=body(CancelRequest, required=False),
 )
 def cancel(
-    here: ServerContext, ref: Ref, asked: Annotated[CancelRequest, Depends(json_body(CancelRequest, required=False))]
+    here: ServerContext, ref: JobRefParam, asked: Annotated[CancelRequest, Depends(json_body(CancelRequest, required=False))]
 ) -> schemas.Job:
     """Sends SIGTERM to all ranks, and SIGKILL after the grace period. Then saves the newest snapshot as a checkpoint. If the job is already
     being cancelled, you can only shorten the grace period or add `force`. Returns 409 if the job has already succeeded or failed."""
-    return _out(here, here.service.cancel(ref, asked.grace_s, asked.force))
+    return _job_response(here, here.service.cancel(ref, asked.grace_s, asked.force))
 
 
-@router.post("/{ref}/suspend", summary="Suspend a job", dependencies=[no_fields], responses=documented(404, 409, 413, 422))
-def suspend(here: ServerContext, ref: Ref) -> schemas.Job:
+@router.post("/{ref}/suspend", summary="Suspend a job", dependencies=[no_fields], responses=error_responses(404, 409, 413, 422))
+def suspend(here: ServerContext, ref: JobRefParam) -> schemas.Job:
     """Ends the job's ranks, saves their newest state to storage and frees the nodes until you resume the job. Until that is done, the job
     keeps its state, with the reason `SuspendRequested`. Then it is SUSPENDED, and `message` says from which step it will continue.
     Idempotent. Returns 409 if the job has ended or is being cancelled."""
-    return _out(here, here.service.suspend(ref))
+    return _job_response(here, here.service.suspend(ref))
 
 
-@router.post("/{ref}/resume", summary="Resume a suspended job", dependencies=[no_fields], responses=documented(404, 409, 413, 422))
-def resume(here: ServerContext, ref: Ref) -> schemas.Job:
+@router.post("/{ref}/resume", summary="Resume a suspended job", dependencies=[no_fields], responses=error_responses(404, 409, 413, 422))
+def resume(here: ServerContext, ref: JobRefParam) -> schemas.Job:
     """Puts a suspended job back into the queue. It continues from its newest checkpoint. Does nothing if the job is not suspended. Returns
     409 if the job has ended or is being cancelled, or if a cost limit or its sweep holds it. Returns 403 to a submitter if an operator
     has suspended it."""
-    return _out(here, here.service.resume(ref))
+    return _job_response(here, here.service.resume(ref))
 
 
 @router.post(
-    "/{ref}/retry", status_code=201, summary="Run an ended job again", response_model=schemas.Job,
-    responses={200: {"model": schemas.Job, "description": "The existing retry"}, **documented(404, 409, 413, 422)},
+    "/{ref}/retry",
+    status_code=201,
+    summary="Run an ended job again",
+    response_model=schemas.Job,
+    responses={200: {"model": schemas.Job, "description": "The existing retry"}, **error_responses(404, 409, 413, 422)},
     openapi_extra=body(RetryRequest, required=False),
-)  # fmt: skip
+)
 def retry(
     here: ServerContext,
     request: Request,
     response: Response,
-    ref: Ref,
-    asked: Annotated[RetryRequest, Depends(_changed)],
-    key: Key = None,
+    ref: JobRefParam,
+    asked: Annotated[RetryRequest, Depends(_keep_retry_bundle)],
+    key: IdempotencyKeyHeader = None,
 ) -> schemas.Job:
     """Creates a new job with the spec and secrets of an ended one, and your changes in `set` and `command`. It starts from the newest
     intact checkpoint, or from the one of `step`, and has its own folder in storage. Returns 201 with the new job. Returns 200 with the
     existing retry if you repeat the request with the same `Idempotency-Key`, or while that retry is still active."""
     job, created = here.submission.retry(ref, asked.step, key, asked.changes)
-    return _made(here, request, response, job, created)
+    return _submission_response(here, request, response, job, created)
 
 
-@router.delete("/{ref}", status_code=204, summary="Delete a job", responses=documented(404, 409, 422))
-def delete(here: ServerContext, ref: Ref) -> None:
+@router.delete("/{ref}", status_code=204, summary="Delete a job", responses=error_responses(404, 409, 422))
+def delete(here: ServerContext, ref: JobRefParam) -> None:
     """Deletes an ended job with its checkpoints, logs and history. You cannot undo this, so it needs the job's id, not its name. Returns
     409 if the job is still active, has a pinned checkpoint, or another job still needs one of its checkpoints."""
     here.deletion.delete(ref)
 
 
-@router.post("/{ref}/drills", summary="Run a drill", responses=documented(404, 409, 413, 422), openapi_extra=body(DrillRequest))
-def drill(here: ServerContext, ref: Ref, asked: Annotated[DrillRequest, Depends(json_body(DrillRequest))]) -> schemas.Drill:
+@router.post("/{ref}/drills", summary="Run a drill", responses=error_responses(404, 409, 413, 422), openapi_extra=body(DrillRequest))
+def drill(here: ServerContext, ref: JobRefParam, asked: Annotated[DrillRequest, Depends(json_body(DrillRequest))]) -> schemas.Drill:
     """Injects a real fault into a running job, so that you can watch it recover. The incident is marked as a drill."""
     return schemas.Drill(message=here.drills.drill(ref, asked.fault, asked.rank))
 
 
-def component_models() -> list[type[Any]]:
+def list_body_models() -> list[type[Any]]:
     """Return the models of request bodies, which FastAPI does not see because the routes parse the bodies themselves."""
     return [JobSpec, CancelRequest, RetryRequest, ChangeRequest, DrillRequest]

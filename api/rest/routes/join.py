@@ -7,11 +7,11 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Request
 from pydantic import BaseModel, ConfigDict, Field
 
-from api.http.body import documented as body
 from api.http.body import json_body
-from api.http.errors import documented
+from api.http.body import request_body as body
+from api.http.errors import error_responses
 from api.joining import messages
-from api.joining.gate import THREADS, gate_of
+from api.joining.gate import THREADS, get_join_gate
 from api.joining.tokens import LIFETIME_S
 from api.rest.dependencies import ServerContext
 from api.rest.routes.users import require_token
@@ -33,7 +33,7 @@ class InvitationRequest(BaseModel):
     "/join-tokens",
     summary="Create a join token",
     status_code=201,
-    responses=documented(409, 413, 422),
+    responses=error_responses(409, 413, 422),
     openapi_extra=body(InvitationRequest, required=False),
 )
 async def create_join_token(
@@ -42,21 +42,21 @@ async def create_join_token(
     """Returns the line that adds machines to the cluster. Its token also ends with the token that you send. Returns 409 unless the server
     runs as `keepstep up --host ADDRESS`."""
     require_token(request)
-    return gate_of(request).invite(asked.expires_in_s, here.principal.token_id or "")
+    return get_join_gate(request).invite(asked.expires_in_s, here.principal.token_id or "")
 
 
 @machine_router.post(messages.FACTS)
 async def describe_server(request: Request) -> messages.ServerFacts:
-    return await gate_of(request).describe()
+    return await get_join_gate(request).describe()
 
 
 @machine_router.post(messages.STORAGE)
 async def prove_storage(
     request: Request, asked: Annotated[messages.StorageChallenge, Depends(json_body(messages.StorageChallenge))]
 ) -> messages.StorageResponse:
-    return await THREADS.run(gate_of(request).respond, asked)
+    return await THREADS.run(get_join_gate(request).respond, asked)
 
 
 @machine_router.post(messages.JOIN)
 async def join(request: Request, asked: Annotated[messages.JoinRequest, Depends(json_body(messages.JoinRequest))]) -> messages.JoinVerdict:
-    return await THREADS.run(gate_of(request).decide, asked, credentials.address_of(request), request.scope[auth.ISSUER])
+    return await THREADS.run(get_join_gate(request).decide, asked, credentials.client_address(request), request.scope[auth.ISSUER])

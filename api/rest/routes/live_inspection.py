@@ -9,44 +9,44 @@ from fastapi import APIRouter, Depends, Path, Query
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from api.http import threads
-from api.http.body import documented as body
 from api.http.body import json_body
-from api.http.errors import documented
+from api.http.body import request_body as body
+from api.http.errors import error_responses
 from api.http.pagination import Page
-from api.rest.dependencies import Ref, ServerContext
+from api.rest.dependencies import JobRefParam, ServerContext
 from keepstep import schemas
 from keepstep.common.validation.limits import EXEC_LEASE_S
 from orchestrator.core.spec.sections import MAX_WORLD_SIZE
-from orchestrator.core.spec.value_types import refuse
+from orchestrator.core.spec.value_types import make_spec_error
 from workers.contract.execs import CHUNK_BYTES, ExecInput, Terminal
 
-router = APIRouter(prefix="/jobs/{ref}", tags=["inside a job"], responses=documented(404, 409, 422), route_class=threads.Route)
+router = APIRouter(prefix="/jobs/{ref}", tags=["inside a job"], responses=error_responses(404, 409, 422), route_class=threads.PooledRoute)
 ExecId = Annotated[str, Path(min_length=1, max_length=100, description="Id of the command, 1 to 100 characters.")]
 COMMAND_BYTES = 16 * 1024
-_OUTPUT = threads.Threads("exec-output", 8)  # they mostly wait; more would use up the calls to Ray that the control loop needs too
+_OUTPUT = threads.RequestPool("exec-output", 8)  # they mostly wait; more would use up the calls to Ray that the control loop needs too
 
 
-def _can_be_run(command: list[str]) -> list[str]:
+def _validate_command(command: list[str]) -> list[str]:
     if command[:1] == [""] or any("\0" in word for word in command):
-        raise refuse("must not contain NUL (\\u0000), and its first string must not be empty")
+        raise make_spec_error("must not contain NUL (\\u0000), and its first string must not be empty")
     if (size := sum(len(word.encode()) + 1 for word in command)) > COMMAND_BYTES:
-        raise refuse(f"has {size} bytes; at most {COMMAND_BYTES} are possible, send long text as input")
+        raise make_spec_error(f"has {size} bytes; at most {COMMAND_BYTES} are possible, send long text as input")
     return command
 
 
-def _is_base64(text: str) -> str:
+def _validate_base64(text: str) -> str:
     try:
         b64decode(text, validate=True)
     except ValueError:
-        raise refuse("must be base64 with padding") from None
+        raise make_spec_error("must be base64 with padding") from None
     return text
 
 
-class _Body(BaseModel):
+class _ExecBody(BaseModel):
     model_config = ConfigDict(extra="forbid", strict=True)
 
 
-class TerminalRequest(_Body):
+class TerminalRequest(_ExecBody):
     """The client's terminal."""
 
     rows: int = Field(ge=0, le=65535, description="0 to 65535.")
@@ -54,21 +54,23 @@ class TerminalRequest(_Body):
     term: str = Field("xterm", pattern=r"^[A-Za-z0-9.+_-]{1,100}$", description="The value of TERM: 1 to 100 letters, digits and . + _ -")
 
 
-class ExecRequest(_Body):
+class ExecRequest(_ExecBody):
     """A command to run beside a rank."""
 
     rank: int = Field(0, ge=0, lt=MAX_WORLD_SIZE, description=f"0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.")
-    command: Annotated[list[str], AfterValidator(_can_be_run)] = Field(
+    command: Annotated[list[str], AfterValidator(_validate_command)] = Field(
         [], description="Program and arguments, 16 KiB in all; empty: a shell."
     )
     terminal: TerminalRequest | None = Field(None, description="{rows, columns, term}: give the command a terminal; null: pipes.")
 
 
-class InputRequest(_Body):
+class InputRequest(_ExecBody):
     """Input for a command. An empty body only shows that the client is still there."""
 
     offset: int = Field(0, ge=0, lt=2**63, description="Bytes of input before `data`. What the command has already got is skipped.")
-    data: Annotated[str, AfterValidator(_is_base64)] = Field("", max_length=2 * CHUNK_BYTES, description="Base64, at most 64 KiB of it.")
+    data: Annotated[str, AfterValidator(_validate_base64)] = Field(
+        "", max_length=2 * CHUNK_BYTES, description="Base64, at most 64 KiB of it."
+    )
     close: bool = Field(False, description="true: the input ends after `data`.")
     interrupt: bool = Field(False, description="true: send SIGINT.")
     terminal: TerminalRequest | None = Field(None, description="{rows, columns}: the new size of the window.")
@@ -81,8 +83,8 @@ def _terminal(asked: TerminalRequest | None) -> Terminal | None:
     return None if asked is None else Terminal(asked.rows, asked.columns, asked.term)
 
 
-@router.get("/stacks", summary="Get the stacks of all ranks", responses=documented(409))
-def stacks(here: ServerContext, ref: Ref) -> Page[schemas.Stack]:
+@router.get("/stacks", summary="Get the stacks of all ranks", responses=error_responses(409))
+def stacks(here: ServerContext, ref: JobRefParam) -> Page[schemas.Stack]:
     """Shows what each rank does now, without pausing it. Ranks with equal stacks share one item. There is only one page."""
     return Page[schemas.Stack](
         items=[schemas.Stack(ranks=ranks, text=text) for text, ranks in here.live.stacks(ref).items()], next_cursor=None
@@ -90,18 +92,22 @@ def stacks(here: ServerContext, ref: Ref) -> Page[schemas.Stack]:
 
 
 @router.post(
-    "/execs", summary="Run a command in a job", status_code=201, responses=documented(409, 413), openapi_extra=body(ExecRequest),
+    "/execs",
+    summary="Run a command in a job",
+    status_code=201,
+    responses=error_responses(409, 413),
+    openapi_extra=body(ExecRequest),
     description="Records the command in the job's events. It starts with the first request for its input or output. After "
     f"{EXEC_LEASE_S:g} s without such a request, KeepStep kills it and all that it has started.",
-)  # fmt: skip
-def open_exec(here: ServerContext, ref: Ref, asked: Annotated[ExecRequest, Depends(json_body(ExecRequest))]) -> schemas.Exec:
+)
+def open_exec(here: ServerContext, ref: JobRefParam, asked: Annotated[ExecRequest, Depends(json_body(ExecRequest))]) -> schemas.Exec:
     job, exec_id = here.live.open(ref, asked.rank, asked.command, _terminal(asked.terminal))
     return schemas.Exec(id=exec_id, job_id=job.id)
 
 
-@router.post("/execs/{exec_id}/input", summary="Send input to a command", responses=documented(413), openapi_extra=body(InputRequest))
+@router.post("/execs/{exec_id}/input", summary="Send input to a command", responses=error_responses(413), openapi_extra=body(InputRequest))
 def write_exec(
-    here: ServerContext, ref: Ref, exec_id: ExecId, asked: Annotated[InputRequest, Depends(json_body(InputRequest))]
+    here: ServerContext, ref: JobRefParam, exec_id: ExecId, asked: Annotated[InputRequest, Depends(json_body(InputRequest))]
 ) -> schemas.ExecInput:
     """The command may accept only a part of `data`. Send the rest again."""
     given = ExecInput(asked.offset, b64decode(asked.data), asked.close, asked.interrupt, _terminal(asked.terminal))
@@ -111,7 +117,7 @@ def write_exec(
 @router.get("/execs/{exec_id}/output", summary="Read the output of a command")
 async def read_exec(
     here: ServerContext,
-    ref: Ref,
+    ref: JobRefParam,
     exec_id: ExecId,
     number: Annotated[int, Query(ge=0, lt=2**63, description="0 for the first piece, then 1, and so on. You can repeat the last one.")] = 0,
 ) -> schemas.ExecOutput:
@@ -123,6 +129,6 @@ async def read_exec(
 
 
 @router.delete("/execs/{exec_id}", summary="End a command", status_code=204)
-def end_exec(here: ServerContext, ref: Ref, exec_id: ExecId) -> None:
+def end_exec(here: ServerContext, ref: JobRefParam, exec_id: ExecId) -> None:
     """Kills the command and all that it has started."""
     here.live.end(ref, exec_id)

@@ -7,7 +7,7 @@ from pydantic import BaseModel, Field
 
 from api.http import connections
 from api.http.body import no_fields
-from api.http.errors import documented
+from api.http.errors import error_responses
 from api.rest.dependencies import ServerContext
 from api.rest.routes.users import require_token
 from api.security import credentials, sessions
@@ -22,8 +22,10 @@ class LoginLink(BaseModel):
     expires_in_s: int = Field(description="Seconds until the link expires.")
 
 
-@router.post("/login-links", summary="Create a login link", status_code=201, dependencies=[no_fields], responses=documented(403, 413))
+@router.post("/login-links", summary="Create a login link", status_code=201, dependencies=[no_fields], responses=error_responses(403, 413))
 async def create_login_link(here: ServerContext, request: Request) -> LoginLink:
     """The first browser that opens the link gets a session. This call needs the token, so that a session cannot extend itself."""
     require_token(request)
-    return LoginLink(path=f"{connections.LOGIN}?code={credentials.of(request).links.create(here.principal)}", expires_in_s=sessions.LINK_S)
+    return LoginLink(
+        path=f"{connections.LOGIN}?code={credentials.get_verifier(request).links.create(here.principal)}", expires_in_s=sessions.LINK_S
+    )

@@ -7,32 +7,34 @@ from typing import Annotated
 from fastapi import APIRouter, Header, Query
 
 from api.http import streaming, threads
-from api.http.errors import ApiProblem, documented, invalid
-from api.http.streaming import EVENTS, Stream
-from api.http.timestamps import log_time
+from api.http.errors import HttpError, error_responses, validation_error
+from api.http.streaming import EVENTS, GuardedStreamResponse
+from api.http.timestamps import format_log_time
 from api.rest import log_stream
-from api.rest.dependencies import Ref, ServerContext
+from api.rest.dependencies import JobRefParam, ServerContext
 from keepstep import schemas
 from orchestrator.adapters.storage import log_search
-from orchestrator.adapters.storage.logs import preparation_log
+from orchestrator.adapters.storage.logs import read_preparation_log
 from orchestrator.core.model.entities import Job
 from orchestrator.core.spec.sections import MAX_WORLD_SIZE
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(prefix="/jobs/{ref}", tags=["logs"], route_class=threads.Route)
+router = APIRouter(prefix="/jobs/{ref}", tags=["logs"], route_class=threads.PooledRoute)
 ANSWER = "Plain text. With `Accept: text/event-stream`, a stream of the events `log`, `job` and `end`"
 
 
 @router.get(
-    "/logs", summary="Read or follow a job's logs", response_class=Stream,
+    "/logs",
+    summary="Read or follow a job's logs",
+    response_class=GuardedStreamResponse,
     responses={
         200: {"description": ANSWER, "content": {"text/plain": {}, EVENTS: {}}},
-        **documented(404, 409, 422),
+        **error_responses(404, 409, 422),
     },
-)  # fmt: skip
+)
 async def logs(
     here: ServerContext,
-    ref: Ref,
+    ref: JobRefParam,
     rank: Annotated[
         int | None,
         Query(
@@ -54,7 +56,7 @@ async def logs(
         str | None,
         Header(alias="Last-Event-ID", max_length=60_000, description="Continue an event stream after this id, at most 60,000 characters."),
     ] = None,
-) -> Stream:
+) -> GuardedStreamResponse:
     """Returns the output as a terminal would show it, so progress bars appear only in their latest state. Invalid UTF-8 becomes U+FFFD.
     If the newest generation has fewer lines than `tail`, lines from earlier generations come first, and a line marks each restart. With
     `follow`, text that ends with a carriage return is the current state of a progress bar. The next text from that rank replaces it.
@@ -66,32 +68,38 @@ async def logs(
     def ask() -> Job:
         return here.service.job(job.id)
 
-    wanted = log_stream.Wanted(rank, generation, tail, follow)
-    store = await threads.logs(job.spec.checkpoint.storage).ask(here.logs_of, job)
-    plain = None if EVENTS in accept else log_stream.Text(timestamps, prefixed=rank is None, marked=tail is not None)
-    source = await log_stream.begun(log_stream.stream(store, wanted, job, ask, _since(last_event_id), plain))
-    return streaming.events(source) if EVENTS in accept else Stream(source, media_type="text/plain; charset=utf-8")
+    wanted = log_stream.LogSelection(rank, generation, tail, follow)
+    store = await threads.get_logs_pool(job.spec.checkpoint.storage).ask(here.logs_of, job)
+    plain = None if EVENTS in accept else log_stream.PlainTextFormat(timestamps, prefixed=rank is None, marked=tail is not None)
+    source = await log_stream.prefetch_first_chunk(
+        log_stream.stream_logs(store, wanted, job, ask, _parse_last_event_id(last_event_id), plain)
+    )
+    return streaming.sse_response(source) if EVENTS in accept else GuardedStreamResponse(source, media_type="text/plain; charset=utf-8")
 
 
 @router.get(
-    "/logs/preparation", summary="Read how a job's nodes were prepared", response_class=Stream,
-    responses={200: {"description": "Plain text", "content": {"text/plain": {}}}, **documented(404, 409, 422)},
-)  # fmt: skip
-async def preparation(here: ServerContext, ref: Ref) -> Stream:
+    "/logs/preparation",
+    summary="Read how a job's nodes were prepared",
+    response_class=GuardedStreamResponse,
+    responses={200: {"description": "Plain text", "content": {"text/plain": {}}}, **error_responses(404, 409, 422)},
+)
+async def preparation(here: ServerContext, ref: JobRefParam) -> GuardedStreamResponse:
     """Returns the output of uv and `runtime.setup` from each node and attempt, oldest first. Empty if there was nothing to prepare."""
     job = await threads.STREAMS.run(here.service.job, ref)
-    source = threads.logs(job.spec.checkpoint.storage).each(preparation_log(here.folder_of(job)))
-    return Stream(await log_stream.begun(source), media_type="text/plain; charset=utf-8")
+    source = threads.get_logs_pool(job.spec.checkpoint.storage).each(read_preparation_log(here.folder_of(job)))
+    return GuardedStreamResponse(await log_stream.prefetch_first_chunk(source), media_type="text/plain; charset=utf-8")
 
 
 @router.get(
-    "/logs/search", summary="Search a job's logs", responses=documented(404, 409, 422),
+    "/logs/search",
+    summary="Search a job's logs",
+    responses=error_responses(404, 409, 422),
     description=f"Searches the logs of all attempts from the end. Stops after `limit` lines, {log_search.MAX_BYTES // 1024**2} MiB or "
     f"{log_search.MAX_S:g} s. To reach older lines, choose a rank or a generation.",
-)  # fmt: skip
+)
 async def search_logs(
     here: ServerContext,
-    ref: Ref,
+    ref: JobRefParam,
     text: Annotated[str, Query(max_length=200, description="Plain text to find, at most 200 characters. Case is ignored.")] = "",
     rank: Annotated[int | None, Query(ge=0, lt=MAX_WORLD_SIZE, description=f"Only this rank, 0 to {MAX_WORLD_SIZE - 1}.")] = None,
     generation: Annotated[int | None, Query(ge=0, lt=10**9, description="Only this generation, 0 to 10^9 - 1.")] = None,
@@ -100,7 +108,7 @@ async def search_logs(
     job = await threads.STREAMS.run(here.service.job, ref)
     found = await find_lines(here, job, text, rank, generation, limit, threads.ANSWER_S)
     lines = [
-        schemas.LogLine(attempt=line.attempt, generation=line.generation, rank=line.rank, at=log_time(line.at), text=line.text)
+        schemas.LogLine(attempt=line.attempt, generation=line.generation, rank=line.rank, at=format_log_time(line.at), text=line.text)
         for line in found.lines
     ]
     return schemas.LogSearch(lines=lines, complete=found.complete)
@@ -108,24 +116,24 @@ async def search_logs(
 
 async def find_lines(
     here: UseCases, job: Job, text: str, rank: int | None, generation: int | None, limit: int, wait_s: float
-) -> log_search.Found:
+) -> log_search.LogSearchResult:
     """Search in the threads of the job's storage. Raises ApiProblem 404, Unavailable."""
     _check_exists(job, rank, generation)
-    pool = threads.logs(job.spec.checkpoint.storage)
-    return await pool.within(wait_s, lambda: log_search.search(here.logs_of(job), text, rank, generation, limit))
+    pool = threads.get_logs_pool(job.spec.checkpoint.storage)
+    return await pool.within(wait_s, lambda: log_search.search_logs(here.logs_of(job), text, rank, generation, limit))
 
 
 def _check_exists(job: Job, rank: int | None, generation: int | None) -> None:
     size = job.spec.resources.world_size
     if rank is not None and rank >= size:
-        raise ApiProblem(404, "rank_not_found", f"job {job.id} has ranks 0 to {size - 1}, not {rank}")
+        raise HttpError(404, "rank_not_found", f"job {job.id} has ranks 0 to {size - 1}, not {rank}")
     if generation is not None and generation > job.generation:
         detail = f"job {job.id} has no generation {generation} yet; the newest is {job.generation}"
-        raise ApiProblem(404, "generation_not_found", detail)
+        raise HttpError(404, "generation_not_found", detail)
 
 
-def _since(last_event_id: str | None) -> log_stream.Cursor | None:
+def _parse_last_event_id(last_event_id: str | None) -> log_stream.LogStreamCursor | None:
     try:
         return log_stream.parse_cursor(last_event_id) if last_event_id else None
     except ValueError as error:
-        raise invalid([schemas.FieldProblem(field="Last-Event-ID", message=str(error))]) from error
+        raise validation_error([schemas.FieldProblem(field="Last-Event-ID", message=str(error))]) from error

@@ -15,40 +15,40 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from api.http import threads
-from api.http.errors import documented
+from api.http.errors import error_responses
 from api.rest.dependencies import ServerContext
-from orchestrator.core.insights.metrics import JobMetrics, Spread
-from orchestrator.core.ledger.totals import Totals
+from orchestrator.core.insights.metrics import DurationHistogram, JobMetrics
+from orchestrator.core.ledger.totals import LedgerTotals
 from orchestrator.core.nodes.advice import NodeStatus
-from orchestrator.core.nodes.records import KEEPSTEP, Alarms, NodeRecord
+from orchestrator.core.nodes.records import KEEPSTEP, ClusterAlarms, NodeRecord
 from orchestrator.errors import Unavailable
-from orchestrator.loop.reconciler import Work
+from orchestrator.loop.reconciler import ReconcilerStats
 from orchestrator.services.node_service import NodeView
 from workers.contract.health import Usage
 from workers.contract.timesheet import Bucket
 
-router = APIRouter(tags=["health"], route_class=threads.Route)
+router = APIRouter(tags=["health"], route_class=threads.PooledRoute)
 TEXT: dict[int | str, dict[str, Any]] = {200: {"description": "Metrics in Prometheus text format", "content": {"text/plain": {}}}}
 
 
-@router.get("/metrics", summary="Get Prometheus metrics", response_class=Response, responses={**TEXT, **documented()})
+@router.get("/metrics", summary="Get Prometheus metrics", response_class=Response, responses={**TEXT, **error_responses()})
 def metrics(here: ServerContext) -> Response:
     """Job and node metrics come from the database, so they survive restarts and are the same on every server. They are missing while the
     database does not respond."""
     found: list[Metric] = []
     with suppress(Unavailable):  # metrics of this process do not need the database
-        found += _of_loop(here.status.pass_age_s())
-        found += _of_jobs(here.queries.figures(), here.clock.now())
-        found += _of_usage(here.costs.overall(), here.costs.currency)
+        found += _reconciler_metrics(here.status.pass_age_s())
+        found += _job_metrics(here.queries.figures(), here.clock.now())
+        found += _usage_metrics(here.costs.overall(), here.costs.currency)
         nodes = here.nodes.stored()
-        found += _of_nodes(nodes, here.nodes.head(), here.nodes.alarms())
-        found += _of_gpus(here.nodes.usage(nodes))
+        found += _node_metrics(nodes, here.nodes.head(), here.nodes.alarms())
+        found += _gpu_metrics(here.nodes.usage(nodes))
     registry = CollectorRegistry()
-    registry.register(_Collected([*found, *_of_server(here.status.work(), here.status.database_failures())]))
+    registry.register(_StaticCollector([*found, *_server_metrics(here.status.work(), here.status.database_failures())]))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
 
 
-class _Collected(Collector):
+class _StaticCollector(Collector):
     """A fixed list of metrics, for one response."""
 
     def __init__(self, metrics: Iterable[Metric]) -> None:
@@ -58,7 +58,7 @@ class _Collected(Collector):
         return iter(self._metrics)
 
 
-def _of_jobs(figures: JobMetrics, now: float) -> Iterator[Metric]:
+def _job_metrics(figures: JobMetrics, now: float) -> Iterator[Metric]:
     jobs = GaugeMetricFamily("keepstep_jobs", "Jobs by state.", labels=["state"])
     for state, count in figures.jobs.items():
         jobs.add_metric([state], count)
@@ -66,7 +66,7 @@ def _of_jobs(figures: JobMetrics, now: float) -> Iterator[Metric]:
     yield GaugeMetricFamily("keepstep_jobs_unreachable", "Jobs whose processes KeepStep cannot reach.", value=figures.unreachable)
     yield _histogram("keepstep_queue_wait_seconds", "Time from submit to the first placement.", {(): figures.queue_wait}, [])
     yield _histogram("keepstep_start_seconds", "Time from submit to the first step.", {(): figures.start}, [])
-    recovery: dict[tuple[str, ...], Spread] = {(cause,): spread for cause, spread in figures.recovery.items()}
+    recovery: dict[tuple[str, ...], DurationHistogram] = {(cause,): spread for cause, spread in figures.recovery.items()}
     yield _histogram(
         "keepstep_recovery_seconds",
         "Time from a failure to the next new step, or to the relaunch of scripts that report no steps. Without drills.",
@@ -91,7 +91,7 @@ def _of_jobs(figures: JobMetrics, now: float) -> Iterator[Metric]:
     yield ages
 
 
-def _of_usage(totals: Totals, currency: str | None) -> Iterator[Metric]:
+def _usage_metrics(totals: LedgerTotals, currency: str | None) -> Iterator[Metric]:
     """These are gauges, because the newest seconds can change their bucket. Prometheus would read that as the reset of a counter."""
     for name, what, amounts, factor in (
         ("keepstep_held_seconds", "Time in which jobs held nodes", totals.seconds, 1),
@@ -110,7 +110,7 @@ def _of_usage(totals: Totals, currency: str | None) -> Iterator[Metric]:
     yield GaugeMetricFamily("keepstep_missing_prices", "Prices that keepstep_cost lacks.", value=len(totals.missing_prices))
 
 
-def _of_nodes(views: Sequence[NodeView], head: NodeRecord | None, alarms: Alarms) -> Iterator[Metric]:
+def _node_metrics(views: Sequence[NodeView], head: NodeRecord | None, alarms: ClusterAlarms) -> Iterator[Metric]:
     nodes = GaugeMetricFamily("keepstep_nodes", "Nodes by status. A machine with several workers counts once.", labels=["status"])
     for status in NodeStatus:
         nodes.add_metric([status], sum(view.advice.status is status for view in views))
@@ -128,7 +128,7 @@ def _of_nodes(views: Sequence[NodeView], head: NodeRecord | None, alarms: Alarms
     yield GaugeMetricFamily("keepstep_breaker_tripped", "1 while the circuit breaker stops automatic cordons.", value=tripped)
 
 
-def _of_gpus(usage: Mapping[str, Usage]) -> Iterator[Metric]:
+def _gpu_metrics(usage: Mapping[str, Usage]) -> Iterator[Metric]:
     labels = ["node", "gpu", "job_id"]
     busy = GaugeMetricFamily("keepstep_gpu_utilization_ratio", "Share of the time in which a GPU computes, 0 to 1.", labels=labels)
     memory = GaugeMetricFamily("keepstep_gpu_memory_ratio", "Share of a GPU's memory that is in use, 0 to 1.", labels=labels)
@@ -140,7 +140,7 @@ def _of_gpus(usage: Mapping[str, Usage]) -> Iterator[Metric]:
     yield from (busy, memory)
 
 
-def _of_loop(age: float | None) -> Iterator[Metric]:
+def _reconciler_metrics(age: float | None) -> Iterator[Metric]:
     yield GaugeMetricFamily(
         "keepstep_reconciler_pass_age_seconds",
         "Time since the leading server last finished a pass. +Inf before the first.",
@@ -148,7 +148,7 @@ def _of_loop(age: float | None) -> Iterator[Metric]:
     )
 
 
-def _of_server(work: Work | None, database_failures: int) -> Iterator[Metric]:
+def _server_metrics(work: ReconcilerStats | None, database_failures: int) -> Iterator[Metric]:
     failed = "Transactions of this server that failed because the database did not respond."
     yield CounterMetricFamily("keepstep_database_failures", failed, value=database_failures)
     if work is None:
@@ -163,7 +163,7 @@ def _of_server(work: Work | None, database_failures: int) -> Iterator[Metric]:
     yield CounterMetricFamily("keepstep_leases_lost", "How often another server took over from this one.", value=work.leases_lost)
 
 
-def _histogram(name: str, text: str, spreads: dict[tuple[str, ...], Spread], labels: list[str]) -> Metric:
+def _histogram(name: str, text: str, spreads: dict[tuple[str, ...], DurationHistogram], labels: list[str]) -> Metric:
     family = HistogramMetricFamily(name, text, labels=labels)
     for values, spread in spreads.items():
         buckets = [*((str(bound), within) for bound, within in zip(spread.bounds, spread.within, strict=True)), ("+Inf", spread.count)]

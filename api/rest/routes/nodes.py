@@ -8,21 +8,21 @@ from fastapi import APIRouter, Depends, Path, Response
 from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from api.http import threads
-from api.http.body import documented as body
 from api.http.body import json_body
-from api.http.errors import documented
-from api.http.pagination import Page, page_of
-from api.rest.dependencies import Cursor, Limit, ServerContext
-from api.rest.serializers.nodes import HISTORY, cluster_answer, node_answer
+from api.http.body import request_body as body
+from api.http.errors import error_responses
+from api.http.pagination import Page, paginate
+from api.rest.dependencies import CursorParam, LimitParam, ServerContext
+from api.rest.serializers.nodes import HISTORY, serialize_cluster, serialize_node
 from keepstep import schemas
 from orchestrator.core.model.entities import Wish
 from orchestrator.core.nodes.records import KEEPSTEP
-from orchestrator.core.spec.value_types import Visible, refuse
+from orchestrator.core.spec.value_types import Visible, make_spec_error
 from orchestrator.services.node_service import NodeService, NodeView
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(tags=["nodes"], route_class=threads.Route)
-Name = Annotated[str, Path(min_length=1, max_length=255, description="Node name or id, 1 to 255 characters.")]
+router = APIRouter(tags=["nodes"], route_class=threads.PooledRoute)
+NodeRefParam = Annotated[str, Path(min_length=1, max_length=255, description="Node name or id, 1 to 255 characters.")]
 ACCEPTED: dict[int | str, dict[str, Any]] = {202: {"model": schemas.Node, "description": "Saved, but not done yet"}}
 
 
@@ -39,7 +39,7 @@ class NodeRequest(BaseModel):
     @classmethod
     def _a_person(cls, actor: str | None) -> str | None:
         if actor is not None and actor.lower() == KEEPSTEP:
-            raise refuse(f"{KEEPSTEP} stands for automatic actions; use your own name")
+            raise make_spec_error(f"{KEEPSTEP} stands for automatic actions; use your own name")
         return actor
 
     def signed(self, here: UseCases) -> NodeService:
@@ -52,9 +52,12 @@ class DrainRequest(NodeRequest):
     """How to drain a node."""
 
     deadline_s: float | None = Field(
-        None, ge=0, le=2592000, allow_inf_nan=False,
+        None,
+        ge=0,
+        le=2592000,
+        allow_inf_nan=False,
         description="Seconds until the machine goes away, 0 to 2592000. A job that cannot move in time saves and returns to the queue.",
-    )  # fmt: skip
+    )
 
 
 class UncordonRequest(NodeRequest):
@@ -70,95 +73,99 @@ class ClearRequest(NodeRequest):
 
 
 BODIES = (NodeRequest, DrainRequest, UncordonRequest, ClearRequest)  # for the OpenAPI document
-Asked = Annotated[NodeRequest, Depends(json_body(NodeRequest))]
+NodeRequestBody = Annotated[NodeRequest, Depends(json_body(NodeRequest))]
 
 
-@router.get("/nodes", summary="List nodes", responses=documented(422))
-def nodes(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[schemas.Node]:
+@router.get("/nodes", summary="List nodes", responses=error_responses(422))
+def nodes(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Node]:
     """Sorted by name. A machine with several workers is listed once for each. Server processes are not listed. A lost node stays listed
     for a day, or as long as it is cordoned."""
-    views, following = page_of(here.nodes.nodes(), limit, cursor)
+    views, following = paginate(here.nodes.nodes(), limit, cursor)
     usage = here.nodes.usage(views)
-    return Page[schemas.Node](items=[node_answer(view, usage.get(view.record.name)) for view in views], next_cursor=following)
+    return Page[schemas.Node](items=[serialize_node(view, usage.get(view.record.name)) for view in views], next_cursor=following)
 
 
-@router.get("/nodes/{name}", summary="Get a node", responses=documented(404, 422))
-def node(here: ServerContext, name: Name) -> schemas.Node:
+@router.get("/nodes/{name}", summary="Get a node", responses=error_responses(404, 422))
+def node(here: ServerContext, name: NodeRefParam) -> schemas.Node:
     """Returns the node with its history."""
-    return _whole(here, here.nodes.node(name))
+    return _node_response(here, here.nodes.node(name))
 
 
-@router.post("/nodes/{name}/cordon", summary="Cordon a node", responses=documented(404, 413, 422), openapi_extra=body(NodeRequest))
-def cordon(here: ServerContext, name: Name, asked: Asked) -> schemas.Node:
+@router.post("/nodes/{name}/cordon", summary="Cordon a node", responses=error_responses(404, 413, 422), openapi_extra=body(NodeRequest))
+def cordon(here: ServerContext, name: NodeRefParam, asked: NodeRequestBody) -> schemas.Node:
     """Keeps new jobs off the node until a person uncordons it. Running jobs stay. This also stops a drain that a person asked for."""
-    return _whole(here, asked.signed(here).cordon(name, asked.reason))
+    return _node_response(here, asked.signed(here).cordon(name, asked.reason))
 
 
 @router.post(
-    "/nodes/{name}/drain", summary="Drain a node", responses=ACCEPTED | documented(404, 413, 422), openapi_extra=body(DrainRequest)
+    "/nodes/{name}/drain", summary="Drain a node", responses=ACCEPTED | error_responses(404, 413, 422), openapi_extra=body(DrainRequest)
 )
 def drain(
-    here: ServerContext, name: Name, asked: Annotated[DrainRequest, Depends(json_body(DrainRequest))], response: Response
+    here: ServerContext, name: NodeRefParam, asked: Annotated[DrainRequest, Depends(json_body(DrainRequest))], response: Response
 ) -> schemas.Node:
     """Cordons the node and moves its jobs to other nodes. Returns 202 while it has jobs. When all have left, its `status` is `drained`."""
     view = asked.signed(here).cordon(name, asked.reason, Wish.DRAINING, asked.deadline_s)
     response.status_code = 202 if view.jobs else 200
-    return _whole(here, view)
+    return _node_response(here, view)
 
 
 @router.post(
-    "/nodes/{name}/uncordon", summary="Uncordon a node", responses=documented(404, 409, 413, 422), openapi_extra=body(UncordonRequest)
+    "/nodes/{name}/uncordon", summary="Uncordon a node", responses=error_responses(404, 409, 413, 422), openapi_extra=body(UncordonRequest)
 )
-def uncordon(here: ServerContext, name: Name, asked: Annotated[UncordonRequest, Depends(json_body(UncordonRequest))]) -> schemas.Node:
+def uncordon(
+    here: ServerContext, name: NodeRefParam, asked: Annotated[UncordonRequest, Depends(json_body(UncordonRequest))]
+) -> schemas.Node:
     """Lets the node take jobs again at once, and forgets its strikes. While its monitor or a check shows a fault, KeepStep's own cordon
     stays unless you use `force`. Returns 409 if that is the only cordon."""
-    return _whole(here, asked.signed(here).uncordon(name, asked.reason, asked.force))
+    return _node_response(here, asked.signed(here).uncordon(name, asked.reason, asked.force))
 
 
 @router.post(
     "/nodes/{name}/check",
     summary="Check a node",
     status_code=202,
-    responses=documented(404, 409, 413, 422),
+    responses=error_responses(404, 409, 413, 422),
     openapi_extra=body(NodeRequest),
 )
-def check(here: ServerContext, name: Name, asked: Asked) -> schemas.Node:
+def check(here: ServerContext, name: NodeRefParam, asked: NodeRequestBody) -> schemas.Node:
     """Starts an active check. A cordoned node without jobs is checked under load, and KeepStep lifts its own cordon if it passes. Other
     nodes get a quick check. When `pending_check` is null again, `last_check` has the result. Returns 409 if the node is lost or is not
     a worker."""
-    return _whole(here, asked.signed(here).check(name, asked.reason))
+    return _node_response(here, asked.signed(here).check(name, asked.reason))
 
 
 @router.post(
     "/nodes/{name}/clear",
     summary="Clear a node's conditions",
-    responses=ACCEPTED | documented(404, 409, 413, 422),
+    responses=ACCEPTED | error_responses(404, 409, 413, 422),
     openapi_extra=body(ClearRequest),
 )
 def clear(
-    here: ServerContext, name: Name, asked: Annotated[ClearRequest, Depends(json_body(ClearRequest))], response: Response
+    here: ServerContext, name: NodeRefParam, asked: Annotated[ClearRequest, Depends(json_body(ClearRequest))], response: Response
 ) -> schemas.Node:
     """Ends conditions after a repair. A fault that persists comes back. If KeepStep cordoned the node, it then checks the node under load
     and takes it back. Returns 202 until the node's monitor has cleared its conditions."""
     view = asked.signed(here).clear(name, asked.reason, asked.condition)
     response.status_code = 202 if view.record.pending_clear else 200
-    return _whole(here, view)
+    return _node_response(here, view)
 
 
-@router.get("/cluster", summary="Get the cluster's alarms", responses=documented())
+@router.get("/cluster", summary="Get the cluster's alarms", responses=error_responses())
 def cluster(here: ServerContext) -> schemas.Cluster:
     """An alarm needs a person: the circuit breaker has stopped automatic cordons, cordons leave no node for jobs, or the
     cluster's head has a problem."""
-    return cluster_answer(here.nodes.raised_alarms(), here.nodes.history(None, HISTORY))
+    return serialize_cluster(here.nodes.raised_alarms(), here.nodes.history(None, HISTORY))
 
 
-@router.post("/cluster/reset-breaker", summary="Reset the circuit breaker", responses=documented(413, 422), openapi_extra=body(NodeRequest))
-def reset_breaker(here: ServerContext, asked: Asked) -> schemas.Cluster:
+@router.post(
+    "/cluster/reset-breaker", summary="Reset the circuit breaker", responses=error_responses(413, 422), openapi_extra=body(NodeRequest)
+)
+def reset_breaker(here: ServerContext, asked: NodeRequestBody) -> schemas.Cluster:
     """Lets KeepStep cordon nodes again, including those that have a fault now. Does nothing unless the breaker has tripped."""
     asked.signed(here).reset_breaker(asked.reason)
     return cluster(here)
 
 
-def _whole(here: UseCases, view: NodeView) -> schemas.Node:
+def _node_response(here: UseCases, view: NodeView) -> schemas.Node:
     name = view.record.name
-    return node_answer(view, here.nodes.usage([view]).get(name), here.nodes.history(name, HISTORY))
+    return serialize_node(view, here.nodes.usage([view]).get(name), here.nodes.history(name, HISTORY))

@@ -8,20 +8,22 @@ from fastapi import APIRouter, Depends, Path
 from pydantic import BaseModel, ConfigDict, Field
 
 from api.http import threads
-from api.http.body import documented as body
 from api.http.body import json_body
-from api.http.errors import documented
-from api.http.pagination import Page, page_of
-from api.http.streaming import Stream
-from api.rest.dependencies import Cursor, Limit, Ref, ServerContext
-from api.rest.serializers.jobs import profile_answer
+from api.http.body import request_body as body
+from api.http.errors import error_responses
+from api.http.pagination import Page, paginate
+from api.http.streaming import GuardedStreamResponse
+from api.rest.dependencies import CursorParam, JobRefParam, LimitParam, ServerContext
+from api.rest.serializers.jobs import serialize_profile
 from keepstep import schemas
 from orchestrator.core.spec.sections import MAX_WORLD_SIZE
 
-router = APIRouter(prefix="/jobs/{ref}/profiles", tags=["profiles"], responses=documented(404, 409, 422), route_class=threads.Route)
+router = APIRouter(
+    prefix="/jobs/{ref}/profiles", tags=["profiles"], responses=error_responses(404, 409, 422), route_class=threads.PooledRoute
+)
 ProfileId = Annotated[str, Path(min_length=1, max_length=100, description="Id of the profile, 1 to 100 characters.")]
 BINARY = "application/octet-stream"
-_STORAGE = threads.Threads("profiles")
+_STORAGE = threads.RequestPool("profiles")
 
 
 class ProfileRequest(BaseModel):
@@ -31,33 +33,37 @@ class ProfileRequest(BaseModel):
     rank: int = Field(0, ge=0, lt=MAX_WORLD_SIZE, description=f"0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.")
 
 
-@router.post("", summary="Profile a job", status_code=202, responses=documented(409, 413), openapi_extra=body(ProfileRequest))
-def start_profile(here: ServerContext, ref: Ref, asked: Annotated[ProfileRequest, Depends(json_body(ProfileRequest))]) -> schemas.Profile:
+@router.post("", summary="Profile a job", status_code=202, responses=error_responses(409, 413), openapi_extra=body(ProfileRequest))
+def start_profile(
+    here: ServerContext, ref: JobRefParam, asked: Annotated[ProfileRequest, Depends(json_body(ProfileRequest))]
+) -> schemas.Profile:
     """Traces the next five steps of one rank with the framework's own profiler. Poll the profile until it is READY or FAILED."""
-    return profile_answer(here.profiles.start(here.service.job(ref), asked.rank))
+    return serialize_profile(here.profiles.start(here.service.job(ref), asked.rank))
 
 
 @router.get("", summary="List a job's profiles")
-async def profiles(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor = None) -> Page[schemas.Profile]:
+async def profiles(here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Profile]:
     """Newest first. Profiles are kept until the job is deleted."""
     job = await _STORAGE.run(here.service.job, ref)
-    ids, following = page_of(await _STORAGE.ask(here.profiles.ids, job), limit, cursor)
+    ids, following = paginate(await _STORAGE.ask(here.profiles.ids, job), limit, cursor)
     found = await _STORAGE.ask(lambda: [here.profiles.find(job, one) for one in ids])
-    return Page[schemas.Profile](items=[profile_answer(one) for one in found if one], next_cursor=following)
+    return Page[schemas.Profile](items=[serialize_profile(one) for one in found if one], next_cursor=following)
 
 
 @router.get("/{profile_id}", summary="Get a profile")
-async def profile(here: ServerContext, ref: Ref, profile_id: ProfileId) -> schemas.Profile:
+async def profile(here: ServerContext, ref: JobRefParam, profile_id: ProfileId) -> schemas.Profile:
     """Shows whether the trace is ready."""
-    return profile_answer(await _STORAGE.ask(lambda: here.profiles.get(here.service.job(ref), profile_id)))
+    return serialize_profile(await _STORAGE.ask(lambda: here.profiles.get(here.service.job(ref), profile_id)))
 
 
 @router.get(
-    "/{profile_id}/download", summary="Download a trace", response_class=Stream,
-    responses={200: {"description": "The trace", "content": {BINARY: {}}}, **documented(409)},
-)  # fmt: skip
-async def download_trace(here: ServerContext, ref: Ref, profile_id: ProfileId) -> Stream:
+    "/{profile_id}/download",
+    summary="Download a trace",
+    response_class=GuardedStreamResponse,
+    responses={200: {"description": "The trace", "content": {BINARY: {}}}, **error_responses(409)},
+)
+async def download_trace(here: ServerContext, ref: JobRefParam, profile_id: ProfileId) -> GuardedStreamResponse:
     """PyTorch: a Chrome trace, compressed with gzip. TensorFlow: an XPlane file."""
     name, trace = await _STORAGE.ask(lambda: here.profiles.trace(here.service.job(ref), profile_id))
     headers = {"Content-Length": str(trace.size), "Content-Disposition": f'attachment; filename="{name}"'}
-    return Stream(threads.DOWNLOADS.each(trace.chunks), media_type=BINARY, headers=headers)
+    return GuardedStreamResponse(threads.DOWNLOADS.each(trace.chunks), media_type=BINARY, headers=headers)

@@ -9,32 +9,33 @@ from fastapi import APIRouter, Depends, Path
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints, field_validator
 
 from api.http import threads
-from api.http.body import documented as body
 from api.http.body import json_body
-from api.http.errors import documented
-from api.http.pagination import Page, page_of
-from api.rest.dependencies import Cursor, Limit, ServerContext
-from api.rest.serializers.accounts import preemption_answer, project_answer
+from api.http.body import request_body as body
+from api.http.errors import error_responses
+from api.http.pagination import Page, paginate
+from api.rest.dependencies import CursorParam, LimitParam, ServerContext
+from api.rest.serializers.accounts import serialize_preemption, serialize_project
 from keepstep import schemas
 from keepstep.common.validation.secret_detection import has_url_secret
 from orchestrator.core.model.projects import ANY_TYPE
 from orchestrator.core.spec.sections import NO_PASSWORD, GpuName
-from orchestrator.core.spec.value_types import NAME_RULE, Visible, refuse
+from orchestrator.core.spec.value_types import NAME_RULE, Visible, make_spec_error
 
-router = APIRouter(tags=["projects"], route_class=threads.Route)
-Name = Annotated[str, Path(pattern=r"^[a-z0-9][a-z0-9._-]*$", max_length=63, description=f"The project's name: {NAME_RULE}.")]
-Gpus = Annotated[int, Field(ge=0, le=10**6)]
+router = APIRouter(tags=["projects"], route_class=threads.PooledRoute)
+ProjectNameParam = Annotated[str, Path(pattern=r"^[a-z0-9][a-z0-9._-]*$", max_length=63, description=f"The project's name: {NAME_RULE}.")]
+GpuCount = Annotated[int, Field(ge=0, le=10**6)]
 
 
 class ProjectRequest(BaseModel):
     """The fields to change. Those that you leave out stay as they are."""
 
     model_config = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
-    quota: dict[GpuName, Gpus] = Field(
-        {}, max_length=32,
+    quota: dict[GpuName, GpuCount] = Field(
+        {},
+        max_length=32,
         description='Guaranteed GPUs, 0 to 1000000: a number, or up to 32 numbers by type, such as {"H100": 16, "any": 4}; null: no quota.',
-    )  # fmt: skip
-    limit: Gpus | None = Field(None, description="The most GPUs at a time, including borrowed ones, 0 to 1000000; null: no limit.")
+    )
+    limit: GpuCount | None = Field(None, description="The most GPUs at a time, including borrowed ones, 0 to 1000000; null: no limit.")
     weight: float = Field(1, ge=0.001, le=1000, description="Its share of idle GPUs, relative to other projects, 0.001 to 1000.")
     paths: list[Annotated[str, StringConstraints(min_length=1, max_length=1000), Visible]] = Field(
         [], max_length=100, description="Up to 100 absolute paths or URLs. Only its jobs may name them, and they may name no others."
@@ -46,7 +47,9 @@ class ProjectRequest(BaseModel):
         None, gt=0, le=1e12, description="The most that its jobs may cost in a calendar month (UTC), above 0, up to 10^12; null: no limit."
     )
 
-    @field_validator("quota", mode="before", json_schema_input_type=Gpus | Annotated[dict[GpuName, Gpus], Field(max_length=32)] | None)
+    @field_validator(
+        "quota", mode="before", json_schema_input_type=GpuCount | Annotated[dict[GpuName, GpuCount], Field(max_length=32)] | None
+    )
     @classmethod
     def _one_or_several(cls, value: object) -> object:
         return {} if value is None else value if isinstance(value, dict) else {ANY_TYPE: value}
@@ -55,9 +58,9 @@ class ProjectRequest(BaseModel):
     @classmethod
     def _absolute(cls, paths: list[str]) -> list[str]:
         if not all(re.match(r"/|[a-z][a-z0-9]*://.", path) for path in paths):
-            raise refuse("each must be an absolute path or a URL such as s3://bucket/folder")
+            raise make_spec_error("each must be an absolute path or a URL such as s3://bucket/folder")
         if any(map(has_url_secret, paths)):
-            raise refuse(NO_PASSWORD)
+            raise make_spec_error(NO_PASSWORD)
         return paths
 
     @property
@@ -66,30 +69,30 @@ class ProjectRequest(BaseModel):
 
 
 @router.get("/projects", summary="List projects")
-def projects(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[schemas.Project]:
+def projects(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Project]:
     """By name. Every user sees all projects, because their quotas explain why jobs wait."""
-    (found, following), warning = page_of(here.projects.all(), limit, cursor), here.projects.overbooked()
-    return Page[schemas.Project](items=[project_answer(view, here.principal, warning) for view in found], next_cursor=following)
+    (found, following), warning = paginate(here.projects.all(), limit, cursor), here.projects.describe_overbooking()
+    return Page[schemas.Project](items=[serialize_project(view, here.principal, warning) for view in found], next_cursor=following)
 
 
-@router.post("/projects/{name}", summary="Create or change a project", responses=documented(413), openapi_extra=body(ProjectRequest))
+@router.post("/projects/{name}", summary="Create or change a project", responses=error_responses(413), openapi_extra=body(ProjectRequest))
 def set_project(
-    here: ServerContext, name: Name, asked: Annotated[ProjectRequest, Depends(json_body(ProjectRequest, required=False))]
+    here: ServerContext, name: ProjectNameParam, asked: Annotated[ProjectRequest, Depends(json_body(ProjectRequest, required=False))]
 ) -> schemas.Project:
     """A lower quota or limit stops no job by itself. GPUs beyond the quota count as borrowed from then on."""
     if asked.max_cost is not None:
         here.costs.require_prices()
-    return project_answer(here.projects.set(name, asked.changes), here.principal, here.projects.overbooked())
+    return serialize_project(here.projects.set(name, asked.changes), here.principal, here.projects.describe_overbooking())
 
 
-@router.delete("/projects/{name}", summary="Remove a project", status_code=204, responses=documented(404, 409))
-def remove_project(here: ServerContext, name: Name) -> None:
+@router.delete("/projects/{name}", summary="Remove a project", status_code=204, responses=error_responses(404, 409))
+def remove_project(here: ServerContext, name: ProjectNameParam) -> None:
     """Returns 409 while it has jobs or members. Its targets are removed with it."""
     here.projects.remove(name)
 
 
 @router.get("/preemptions", summary="List who preempted whom")
-def preemptions(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[schemas.Preemption]:
+def preemptions(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Preemption]:
     """Newest first, including deleted jobs."""
     found, following = here.projects.preemptions(limit, cursor)
-    return Page[schemas.Preemption](items=[preemption_answer(entry) for entry in found], next_cursor=following)
+    return Page[schemas.Preemption](items=[serialize_preemption(entry) for entry in found], next_cursor=following)

@@ -8,20 +8,20 @@ from fastapi import APIRouter, Depends, Path
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints, field_validator
 
 from api.http import threads
-from api.http.body import documented as body
 from api.http.body import json_body, no_fields
-from api.http.errors import documented
-from api.http.pagination import Page, page_of
-from api.http.timestamps import utc, utc_or_none
-from api.rest.dependencies import Cursor, Limit, ServerContext
-from api.rest.routes.users import Membership
+from api.http.body import request_body as body
+from api.http.errors import error_responses
+from api.http.pagination import Page, paginate
+from api.http.timestamps import format_optional_utc, format_utc
+from api.rest.dependencies import CursorParam, LimitParam, ServerContext
+from api.rest.routes.users import ProjectOrWildcard
 from keepstep import schemas
 from orchestrator.core.notifications.messages import NoticeEvent
-from orchestrator.core.notifications.receivers import MAX_URL, Target
-from orchestrator.core.spec.value_types import NAME_RULE, refuse
+from orchestrator.core.notifications.receivers import MAX_URL, NotificationReceiver
+from orchestrator.core.spec.value_types import NAME_RULE, make_spec_error
 
-router = APIRouter(tags=["notices"], route_class=threads.Route)
-Name = Annotated[str, Path(min_length=1, max_length=63, description="The target's name, 1 to 63 characters.")]
+router = APIRouter(tags=["notices"], route_class=threads.PooledRoute)
+ReceiverNameParam = Annotated[str, Path(min_length=1, max_length=63, description="The target's name, 1 to 63 characters.")]
 EVENTS = f"The events that it gets, up to 50 of {', '.join(NoticeEvent)}. Empty: all."
 
 
@@ -30,7 +30,7 @@ class TargetRequest(BaseModel):
 
     model_config = ConfigDict(extra="forbid", strict=True)
     name: Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._-]*$", max_length=63)] = Field(description=f"{NAME_RULE}.")
-    project: Membership = Field(description=f"The project whose notices it gets: `*` for all, or {NAME_RULE}.")
+    project: ProjectOrWildcard = Field(description=f"The project whose notices it gets: `*` for all, or {NAME_RULE}.")
     url: str = Field(description=f"A webhook's URL, or Apprise's URL of a mailbox or chat, up to {MAX_URL} characters. It is a secret.")
     events: list[NoticeEvent] = Field([], max_length=50, description=EVENTS)
 
@@ -38,7 +38,7 @@ class TargetRequest(BaseModel):
     @classmethod
     def _text(cls, value: object) -> object:
         if not isinstance(value, str):
-            raise refuse("must be one URL, as a string")  # the usual message would quote the value
+            raise make_spec_error("must be one URL, as a string")  # the usual message would quote the value
         return value
 
 
@@ -52,44 +52,54 @@ class TargetChange(BaseModel):
 BODIES = (TargetRequest, TargetChange)
 
 
-def _answer(target: Target, waiting: int) -> schemas.Target:
+def _serialize_receiver(target: NotificationReceiver, waiting: int) -> schemas.Target:
     health = target.health
     return schemas.Target(
-        name=target.name, project=target.project, service=target.service, events=list(target.events), created_at=utc(target.created_at),
-        waiting=waiting, dropped=health.dropped, failing=health.failures > 0, last_sent_at=utc_or_none(health.sent_at),
-        last_failed_at=utc_or_none(health.failed_at), last_error=health.error,
-    )  # fmt: skip
+        name=target.name,
+        project=target.project,
+        service=target.service,
+        events=list(target.events),
+        created_at=format_utc(target.created_at),
+        waiting=waiting,
+        dropped=health.dropped,
+        failing=health.failures > 0,
+        last_sent_at=format_optional_utc(health.sent_at),
+        last_failed_at=format_optional_utc(health.failed_at),
+        last_error=health.error,
+    )
 
 
 @router.get("/targets", summary="List the targets of notices")
-def targets(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[schemas.Target]:
+def targets(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Target]:
     """By name, with when each last failed and why. The server's setting `webhook_url` appears as a target of that name."""
-    (found, following), waiting = page_of(here.targets.all(), limit, cursor), here.targets.waiting()
-    return Page[schemas.Target](items=[_answer(target, waiting.get(target.id, 0)) for target in found], next_cursor=following)
+    (found, following), waiting = paginate(here.targets.all(), limit, cursor), here.targets.waiting()
+    return Page[schemas.Target](items=[_serialize_receiver(target, waiting.get(target.id, 0)) for target in found], next_cursor=following)
 
 
-@router.post("/targets", summary="Add a target", status_code=201, responses=documented(409, 413), openapi_extra=body(TargetRequest))
+@router.post("/targets", summary="Add a target", status_code=201, responses=error_responses(409, 413), openapi_extra=body(TargetRequest))
 def add_target(here: ServerContext, asked: Annotated[TargetRequest, Depends(json_body(TargetRequest))]) -> schemas.NewTarget:
     """For a webhook, the answer has the signing secret. Returns 409 if the name is taken."""
     target, secret = here.targets.add(asked.name, asked.project, asked.url, asked.events)
-    return {**_answer(target, 0), "secret": secret}
+    return {**_serialize_receiver(target, 0), "secret": secret}
 
 
-@router.post("/targets/{name}", summary="Change a target", responses=documented(404, 409, 413), openapi_extra=body(TargetChange))
-def change_target(here: ServerContext, name: Name, asked: Annotated[TargetChange, Depends(json_body(TargetChange))]) -> schemas.Target:
+@router.post("/targets/{name}", summary="Change a target", responses=error_responses(404, 409, 413), openapi_extra=body(TargetChange))
+def change_target(
+    here: ServerContext, name: ReceiverNameParam, asked: Annotated[TargetChange, Depends(json_body(TargetChange))]
+) -> schemas.Target:
     """Notices that wait already are still sent. To change the URL or the project, remove the target and add it again."""
     target = here.targets.change(name, asked.events)
-    return _answer(target, here.targets.waiting().get(target.id, 0))
+    return _serialize_receiver(target, here.targets.waiting().get(target.id, 0))
 
 
-@router.post("/targets/{name}/test", summary="Send a test notice", responses=documented(404, 413), dependencies=[no_fields])
-def test_target(here: ServerContext, name: Name) -> schemas.TargetTest:
+@router.post("/targets/{name}/test", summary="Send a test notice", responses=error_responses(404, 413), dependencies=[no_fields])
+def test_target(here: ServerContext, name: ReceiverNameParam) -> schemas.TargetTest:
     """Sends the event `Test` once, and waits up to 25 s for the receiver. Returns 200 even if that fails."""
     result = here.targets.test(name)
     return schemas.TargetTest(sent=not result.error, error=result.error)
 
 
-@router.delete("/targets/{name}", summary="Remove a target", status_code=204, responses=documented(404, 409))
-def remove_target(here: ServerContext, name: Name) -> None:
+@router.delete("/targets/{name}", summary="Remove a target", status_code=204, responses=error_responses(404, 409))
+def remove_target(here: ServerContext, name: ReceiverNameParam) -> None:
     """Also removes the notices that wait for it."""
     here.targets.remove(name)

@@ -9,19 +9,19 @@ from fastapi import APIRouter, Path, Request
 from pydantic import BaseModel
 
 from api.http import threads
-from api.http.body import chunks_of
-from api.http.errors import ApiProblem, documented
-from api.http.pagination import Page, page_of
+from api.http.body import stream_body
+from api.http.errors import HttpError, error_responses
+from api.http.pagination import Page, paginate
 from api.http.request_limits import reserve_memory
-from api.http.timestamps import utc
-from api.rest.dependencies import Cursor, Limit, ServerContext
+from api.http.timestamps import format_utc
+from api.rest.dependencies import CursorParam, LimitParam, ServerContext
 from keepstep import schemas
 from keepstep.client.transfer.upload_manifest import CHECKSUM, MAX_MANIFEST, PART_BYTES, SCHEME, UPLOAD_ID
-from orchestrator.adapters.storage.uploads import Upload
-from orchestrator.errors import NotFound
+from orchestrator.adapters.storage.uploads import UploadRecord
+from orchestrator.errors import NotFoundError
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(prefix="/uploads", tags=["uploads"], route_class=threads.Route)
+router = APIRouter(prefix="/uploads", tags=["uploads"], route_class=threads.PooledRoute)
 UploadId = Annotated[
     str,
     Path(
@@ -29,12 +29,12 @@ UploadId = Annotated[
         description="A name of 1 to 40 letters, digits, _ and -, then a dash and the first 16 hex digits of the manifest's SHA-256.",
     ),
 ]
-Checksum = Annotated[str, Path(pattern=f"^{CHECKSUM}$", description="The first 32 lowercase hex digits of the part's SHA-256.")]
+ChecksumParam = Annotated[str, Path(pattern=f"^{CHECKSUM}$", description="The first 32 lowercase hex digits of the part's SHA-256.")]
 BYTES: dict[str, Any] = {
     "requestBody": {"required": True, "content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}
 }
 STORE_S = 240.0  # the client gives up after 300 s
-_PARTS, _STORAGE = threads.Threads("upload-parts"), threads.Threads("upload-lists")
+_PARTS, _STORAGE = threads.RequestPool("upload-parts"), threads.RequestPool("upload-lists")
 
 
 class PartOut(BaseModel):
@@ -44,40 +44,43 @@ class PartOut(BaseModel):
 
 
 @router.put(
-    "/{upload_id}", summary="Begin, continue or finish an upload", responses=documented(409, 413, 422), openapi_extra=BYTES,
+    "/{upload_id}",
+    summary="Begin, continue or finish an upload",
+    responses=error_responses(409, 413, 422),
+    openapi_extra=BYTES,
     description=f'The body is the manifest, JSON of at most {MAX_MANIFEST >> 20} MiB: `{{"files": {{PATH: BYTES}}, "part_bytes": N, '
     f'"parts": [CHECKSUM]}}`. The parts are all files end to end, cut every N bytes; N is at most {PART_BYTES}. Send the `missing` parts, '
     "then repeat this request. The upload is complete when none is missing. Parts that only other users have sent count as missing.",
-)  # fmt: skip
+)
 async def announce_upload(here: ServerContext, request: Request, upload_id: UploadId) -> schemas.UploadProgress:
     sender = await _STORAGE.ask(here.ownership.unproven_sender, upload_id)
-    upload, missing = await _STORAGE.within(STORE_S, partial(_announce, here, upload_id, await _body(request, MAX_MANIFEST), sender))
+    upload, missing = await _STORAGE.within(STORE_S, partial(_announce, here, upload_id, await _read_body(request, MAX_MANIFEST), sender))
     await _STORAGE.ask(here.ownership.began if missing else here.ownership.sent, upload_id)
     if upload.complete:
         await _STORAGE.ask(here.references.reopen_upload, upload_id)
-    return {"upload": _answer(upload), "missing": missing}
+    return {"upload": _serialize_upload(upload), "missing": missing}
 
 
 @router.put(
-    "/{upload_id}/parts/{checksum}", summary="Send a part of an upload", responses=documented(404, 409, 413, 422), openapi_extra=BYTES
+    "/{upload_id}/parts/{checksum}", summary="Send a part of an upload", responses=error_responses(404, 409, 413, 422), openapi_extra=BYTES
 )
-async def put_part(here: ServerContext, request: Request, upload_id: UploadId, checksum: Checksum) -> PartOut:
+async def put_part(here: ServerContext, request: Request, upload_id: UploadId, checksum: ChecksumParam) -> PartOut:
     """Stores the body if it has this checksum. Idempotent."""
     await _PARTS.ask(_require_own, here, upload_id)
     sender = await _PARTS.ask(here.ownership.unproven_sender, upload_id)
-    await _PARTS.within(STORE_S, partial(_store_part, here, upload_id, checksum, await _body(request, PART_BYTES), sender))
+    await _PARTS.within(STORE_S, partial(_store_part, here, upload_id, checksum, await _read_body(request, PART_BYTES), sender))
     return PartOut(checksum=checksum)
 
 
 @router.get("", summary="List uploads")
-async def uploads(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[schemas.Upload]:
+async def uploads(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Upload]:
     """Newest first: your own, and those that jobs of your projects have used."""
     stored, visible = await _STORAGE.ask(here.uploads.all), await _STORAGE.ask(here.ownership.visible)
-    found, following = page_of([upload for upload in stored if visible is None or upload.id in visible], limit, cursor)
-    return Page[schemas.Upload](items=[_answer(upload) for upload in found], next_cursor=following)
+    found, following = paginate([upload for upload in stored if visible is None or upload.id in visible], limit, cursor)
+    return Page[schemas.Upload](items=[_serialize_upload(upload) for upload in found], next_cursor=following)
 
 
-@router.delete("/{upload_id}", summary="Delete an upload", status_code=204, responses=documented(404, 409, 422))
+@router.delete("/{upload_id}", summary="Delete an upload", status_code=204, responses=error_responses(404, 409, 422))
 async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
     """Returns 409 while an active job has it as an input."""
     await _STORAGE.ask(_require_own, here, upload_id)
@@ -88,8 +91,8 @@ async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
     await _STORAGE.ask(here.ownership.forget, upload_id)
 
 
-def _announce(here: UseCases, upload_id: str, manifest: bytes, sender: str | None) -> tuple[Upload, list[str]]:
-    progress = here.uploads.announce(upload_id, manifest, sender, partial(here.storage_quota.require_room, upload_id))
+def _announce(here: UseCases, upload_id: str, manifest: bytes, sender: str | None) -> tuple[UploadRecord, list[str]]:
+    progress = here.uploads.announce(upload_id, manifest, sender, partial(here.storage_quota.require_capacity, upload_id))
     here.storage_quota.record_manifest(upload_id, len(manifest), here.uploads.count_stored_bytes(upload_id))
     return progress
 
@@ -101,21 +104,25 @@ def _store_part(here: UseCases, upload_id: str, checksum: str, data: bytes, send
 
 def _require_own(here: UseCases, upload_id: str) -> None:
     if not here.ownership.may_send(upload_id):
-        raise NotFound("upload_not_found", f"upload {upload_id} does not exist; `keepstep upload --list` shows yours")
+        raise NotFoundError("upload_not_found", f"upload {upload_id} does not exist; `keepstep upload --list` shows yours")
 
 
-async def _body(request: Request, limit: int) -> bytes:
+async def _read_body(request: Request, limit: int) -> bytes:
     body = bytearray()
-    async for chunk in chunks_of(request):
+    async for chunk in stream_body(request):
         reserve_memory(request, len(chunk))
         body += chunk
         if len(body) > limit:
-            raise ApiProblem(413, "body_too_large", f"this body may have {limit} bytes")
+            raise HttpError(413, "body_too_large", f"this body may have {limit} bytes")
     return bytes(body)
 
 
-def _answer(upload: Upload) -> schemas.Upload:
+def _serialize_upload(upload: UploadRecord) -> schemas.Upload:
     return schemas.Upload(
-        id=upload.id, input=SCHEME + upload.id, complete=upload.complete, files=upload.files, bytes=upload.bytes,
-        updated_at=utc(upload.updated_at),
-    )  # fmt: skip
+        id=upload.id,
+        input=SCHEME + upload.id,
+        complete=upload.complete,
+        files=upload.files,
+        bytes=upload.bytes,
+        updated_at=format_utc(upload.updated_at),
+    )

@@ -8,54 +8,54 @@ from fastapi import APIRouter, Depends, Path, Request
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints
 
 from api.http import threads
-from api.http.body import documented as body
 from api.http.body import json_body
-from api.http.errors import ApiProblem, documented
-from api.http.pagination import Page, page_of
-from api.http.timestamps import utc
-from api.rest.dependencies import Cursor, Limit, ServerContext
-from api.rest.serializers.accounts import token_answer, user_answer
+from api.http.body import request_body as body
+from api.http.errors import HttpError, error_responses
+from api.http.pagination import Page, paginate
+from api.http.timestamps import format_utc
+from api.rest.dependencies import CursorParam, LimitParam, ServerContext
+from api.rest.serializers.accounts import serialize_token, serialize_user
 from api.security import sessions
 from keepstep import schemas
 from orchestrator.core.access.permissions import ALL_PROJECTS, UserRole
 from orchestrator.core.spec.value_types import NAME_RULE, Visible
 
-router = APIRouter(tags=["users"], route_class=threads.Route)
+router = APIRouter(tags=["users"], route_class=threads.PooledRoute)
 USER_RULE = "1 to 200 lowercase letters, digits and . _ + @ -, with a letter or digit first"
 UserName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._+@-]*$", max_length=200)]
-Membership = Annotated[str, StringConstraints(pattern=r"^([a-z0-9][a-z0-9._-]*|\*)$", max_length=63)]
+ProjectOrWildcard = Annotated[str, StringConstraints(pattern=r"^([a-z0-9][a-z0-9._-]*|\*)$", max_length=63)]
 RoleName = Literal["viewer", "submitter", "operator", "admin"]
-Name = Annotated[str, Path(min_length=1, max_length=200, description="The user's name, 1 to 200 characters.")]
-Days = Annotated[float, Field(gt=0, le=3650, allow_inf_nan=False, description="Days until the token expires, above 0, up to 3650.")]
+UserNameParam = Annotated[str, Path(min_length=1, max_length=200, description="The user's name, 1 to 200 characters.")]
+ExpiryDays = Annotated[float, Field(gt=0, le=3650, allow_inf_nan=False, description="Days until the token expires, above 0, up to 3650.")]
 PROJECTS = f"Up to 100 projects, each `*` for all, or {NAME_RULE}. KeepStep creates those that are new."
 
 
-class _Body(BaseModel):
+class _AccountBody(BaseModel):
     model_config = ConfigDict(extra="forbid", strict=True)
 
 
-class UserRequest(_Body):
+class UserRequest(_AccountBody):
     """A new user."""
 
     name: UserName = Field(description=f"{USER_RULE}. For single sign-on, use the email address.")
     role: RoleName = Field(description="viewer, submitter, operator or admin.")
-    projects: list[Membership] = Field([], max_length=100, description=f"{PROJECTS} Default: `default`.")
-    days: Days = 365
+    projects: list[ProjectOrWildcard] = Field([], max_length=100, description=f"{PROJECTS} Default: `default`.")
+    days: ExpiryDays = 365
 
 
-class UserChange(_Body):
+class UserChange(_AccountBody):
     """What to change about a user."""
 
     role: RoleName | None = Field(None, description="viewer, submitter, operator or admin. Default: no change.")
-    projects: list[Membership] = Field([], max_length=100, description=f"{PROJECTS} They replace the old ones. Default: no change.")
+    projects: list[ProjectOrWildcard] = Field([], max_length=100, description=f"{PROJECTS} They replace the old ones. Default: no change.")
 
 
-class TokenRequest(_Body):
+class TokenRequest(_AccountBody):
     """A new token."""
 
     name: Annotated[str, Field(min_length=1, max_length=100), Visible] = Field(description="What it is for, 1 to 100 characters.")
     user: UserName | None = Field(None, description=f"Its user: {USER_RULE}. Only an admin may name another one. Default: you.")
-    days: Days = 365
+    days: ExpiryDays = 365
 
 
 BODIES = (UserRequest, UserChange, TokenRequest)
@@ -63,8 +63,8 @@ BODIES = (UserRequest, UserChange, TokenRequest)
 
 def require_token(request: Request) -> None:
     """Refuse a session, so that it cannot extend itself."""
-    if sessions.csrf_of(request.scope):
-        raise ApiProblem(403, "token_required", "a session cannot create tokens or login links; send `Authorization: Bearer <token>`")
+    if sessions.get_csrf_value(request.scope):
+        raise HttpError(403, "token_required", "a session cannot create tokens or login links; send `Authorization: Bearer <token>`")
 
 
 @router.get("/me", summary="Get the user of this request")
@@ -75,52 +75,56 @@ async def me(here: ServerContext) -> schemas.User:
 
 
 @router.get("/users", summary="List users")
-def users(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[schemas.User]:
+def users(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.User]:
     """By name, without the first admin."""
-    found, following = page_of(here.users.all(), limit, cursor)
-    return Page[schemas.User](items=[user_answer(user) for user in found], next_cursor=following)
+    found, following = paginate(here.users.all(), limit, cursor)
+    return Page[schemas.User](items=[serialize_user(user) for user in found], next_cursor=following)
 
 
-@router.post("/users", summary="Add a user", status_code=201, responses=documented(409, 413), openapi_extra=body(UserRequest))
+@router.post("/users", summary="Add a user", status_code=201, responses=error_responses(409, 413), openapi_extra=body(UserRequest))
 def add_user(here: ServerContext, request: Request, asked: Annotated[UserRequest, Depends(json_body(UserRequest))]) -> schemas.NewUser:
     """The answer has the user's first token. Returns 409 if the name is taken."""
     require_token(request)
     user, token, secret = here.users.add(asked.name, UserRole(asked.role), asked.projects, asked.days)
     warning = here.projects.isolate_member(user)
-    return {**user_answer(user), "warning": warning, "token": secret, "token_id": token.id, "expires_at": utc(token.expires_at)}
+    return {**serialize_user(user), "warning": warning, "token": secret, "token_id": token.id, "expires_at": format_utc(token.expires_at)}
 
 
-@router.post("/users/{name}", summary="Change a user", responses=documented(404, 413), openapi_extra=body(UserChange))
-def change_user(here: ServerContext, name: Name, asked: Annotated[UserChange, Depends(json_body(UserChange))]) -> schemas.ChangedUser:
+@router.post("/users/{name}", summary="Change a user", responses=error_responses(404, 413), openapi_extra=body(UserChange))
+def change_user(
+    here: ServerContext, name: UserNameParam, asked: Annotated[UserChange, Depends(json_body(UserChange))]
+) -> schemas.ChangedUser:
     """The change applies at once to all their tokens and sessions. A former admin loses the tokens that they created for others, and
     a former operator or admin their targets."""
     user = here.users.change(name, asked.role and UserRole(asked.role), asked.projects)
-    return {**user_answer(user), "warning": here.projects.isolate_member(user)}
+    return {**serialize_user(user), "warning": here.projects.isolate_member(user)}
 
 
-@router.delete("/users/{name}", summary="Remove a user", status_code=204, responses=documented(404))
-def remove_user(here: ServerContext, name: Name) -> None:
+@router.delete("/users/{name}", summary="Remove a user", status_code=204, responses=error_responses(404))
+def remove_user(here: ServerContext, name: UserNameParam) -> None:
     """Revokes all their tokens, and the tokens and targets that came from these.
     Their jobs go on, and their entries stay in the audit log."""
     here.users.remove(name)
 
 
 @router.get("/tokens", summary="List tokens")
-def tokens(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[schemas.Token]:
+def tokens(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Token]:
     """Your own, oldest first. An admin gets those of all users."""
-    found, following = page_of(here.users.tokens(), limit, cursor)
-    return Page[schemas.Token](items=[token_answer(token) for token in found], next_cursor=following)
+    found, following = paginate(here.users.tokens(), limit, cursor)
+    return Page[schemas.Token](items=[serialize_token(token) for token in found], next_cursor=following)
 
 
-@router.post("/tokens", summary="Create a token", status_code=201, responses=documented(404, 409, 413), openapi_extra=body(TokenRequest))
+@router.post(
+    "/tokens", summary="Create a token", status_code=201, responses=error_responses(404, 409, 413), openapi_extra=body(TokenRequest)
+)
 def add_token(here: ServerContext, request: Request, asked: Annotated[TokenRequest, Depends(json_body(TokenRequest))]) -> schemas.NewToken:
     """Unless you are an admin, the new token expires no later than the one that you send."""
     require_token(request)
     token, secret = here.users.add_token(asked.user, asked.name, asked.days)
-    return {**token_answer(token), "token": secret}
+    return {**serialize_token(token), "token": secret}
 
 
-@router.delete("/tokens/{token_id}", summary="Revoke a token", status_code=204, responses=documented(404))
+@router.delete("/tokens/{token_id}", summary="Revoke a token", status_code=204, responses=error_responses(404))
 def revoke_token(
     here: ServerContext, token_id: Annotated[str, Path(min_length=1, max_length=20, description="The token's id, 1 to 20 characters.")]
 ) -> None:

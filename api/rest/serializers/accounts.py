@@ -2,40 +2,62 @@
 
 from __future__ import annotations
 
-from api.http.timestamps import utc, utc_or_none
+from api.http.timestamps import format_optional_utc, format_utc
 from keepstep import schemas
-from orchestrator.core.access.permissions import AuditEntry, Permission, Token, User
+from orchestrator.core.access.permissions import AuditRecord, Permission, TokenRecord, UserRecord
 from orchestrator.principal import Principal
 from orchestrator.services.accounts.projects import ProjectView
 
 
-def user_answer(user: User) -> schemas.User:
+def serialize_user(user: UserRecord) -> schemas.User:
     return schemas.User(name=user.name, role=user.role.value, projects=list(user.projects))
 
 
-def token_answer(token: Token) -> schemas.Token:
+def serialize_token(token: TokenRecord) -> schemas.Token:
     return schemas.Token(
-        id=token.id, user=token.user, name=token.name, created_at=utc(token.created_at), expires_at=utc(token.expires_at),
-        last_used_at=utc_or_none(token.last_used_at),
-    )  # fmt: skip
+        id=token.id,
+        user=token.user,
+        name=token.name,
+        created_at=format_utc(token.created_at),
+        expires_at=format_utc(token.expires_at),
+        last_used_at=format_optional_utc(token.last_used_at),
+    )
 
 
-def project_answer(view: ProjectView, principal: Principal, warning: str) -> schemas.Project:
+def serialize_project(view: ProjectView, principal: Principal, warning: str) -> schemas.Project:
     project = view.project
     return schemas.Project(
-        name=project.name, quota=project.quota, limit=project.limit, weight=project.weight, unix_user=project.unix_user, uid=project.uid,
+        name=project.name,
+        quota=project.quota,
+        limit=project.limit,
+        weight=project.weight,
+        unix_user=project.unix_user,
+        uid=project.uid,
         paths=list(project.paths) if principal.may(Permission.VIEW, project.name) else [],
         max_cost=project.cost_limit.amount if project.cost_limit and principal.may(Permission.VIEW, project.name) else None,
-        used=dict(view.used), borrowed=view.borrowed, running=view.running, waiting=view.waiting, warning=warning,
-    )  # fmt: skip
+        used=dict(view.used),
+        borrowed=view.borrowed,
+        running=view.running,
+        waiting=view.waiting,
+        warning=warning,
+    )
 
 
-def preemption_answer(entry: AuditEntry) -> schemas.Preemption:
-    return schemas.Preemption(at=utc(entry.at), job_id=entry.target, project=entry.project, message=entry.detail)
+def serialize_preemption(entry: AuditRecord) -> schemas.Preemption:
+    return schemas.Preemption(at=format_utc(entry.at), job_id=entry.target, project=entry.project, message=entry.detail)
 
 
-def audit_answer(entry: AuditEntry) -> schemas.AuditEntry:
+def serialize_audit_entry(entry: AuditRecord) -> schemas.AuditEntry:
     return schemas.AuditEntry(
-        id=entry.id or 0, at=utc(entry.at), user=entry.user, action=entry.action, target=entry.target, project=entry.project,
-        reason=entry.reason, detail=entry.detail, address=entry.address, token_id=entry.token, status=entry.status,
-    )  # fmt: skip
+        id=entry.id or 0,
+        at=format_utc(entry.at),
+        user=entry.user,
+        action=entry.action,
+        target=entry.target,
+        project=entry.project,
+        reason=entry.reason,
+        detail=entry.detail,
+        address=entry.address,
+        token_id=entry.token,
+        status=entry.status,
+    )

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from api.http.timestamps import utc
+from api.http.timestamps import format_utc
 from keepstep import schemas
-from orchestrator.core.insights.bottleneck import Bottleneck
-from orchestrator.core.ledger.idle_gpus import Idle, IdleReport
-from orchestrator.core.ledger.totals import FAILURES, Totals, Waste
+from orchestrator.core.insights.bottleneck import BottleneckVerdict
+from orchestrator.core.ledger.idle_gpus import IdleGpuReport, IdleGpuTime
+from orchestrator.core.ledger.totals import FAILURES, LedgerTotals, WasteFinding
 from orchestrator.core.model.entities import Attempt
-from orchestrator.core.model.periods import Buckets
-from orchestrator.services.jobs.results.costs import Ledger, UsageGroup
+from orchestrator.core.model.periods import BucketAmounts
+from orchestrator.services.jobs.results.costs import JobLedger, UsageSubtotal
 from workers.contract.timesheet import Bucket
 
 DIGITS = 4  # of seconds
 
 
-def totals_answer(totals: Totals, currency: str | None) -> schemas.Totals:
-    buckets = {name: round(seconds, DIGITS) for name, seconds in _complete(totals.seconds).items()}
+def serialize_totals(totals: LedgerTotals, currency: str | None) -> schemas.Totals:
+    buckets = {name: round(seconds, DIGITS) for name, seconds in _fill_missing_buckets(totals.seconds).items()}
     cost, waste = totals.cost() if currency else None, totals.largest_waste
     return schemas.Totals(
         held_seconds=round(sum(buckets.values()), DIGITS),
@@ -30,42 +30,42 @@ def totals_answer(totals: Totals, currency: str | None) -> schemas.Totals:
         cost_per_1000_steps=totals.cost_per_1000_steps,
         steps=round(totals.steps),
         goodput=totals.goodput(),
-        cost_by_bucket=None if cost is None else _complete(totals.costs),
-        gpu_hours_by_bucket=_complete(totals.gpu_hours),
-        cpu_hours_by_bucket=_complete(totals.cpu_hours),
-        largest_waste=None if waste is None else _verdict(waste),
+        cost_by_bucket=None if cost is None else _fill_missing_buckets(totals.costs),
+        gpu_hours_by_bucket=_fill_missing_buckets(totals.gpu_hours),
+        cpu_hours_by_bucket=_fill_missing_buckets(totals.cpu_hours),
+        largest_waste=None if waste is None else _serialize_verdict(waste),
     )
 
 
-def ledger_answer(ledger: Ledger, currency: str | None) -> schemas.Ledger:
+def serialize_ledger(ledger: JobLedger, currency: str | None) -> schemas.Ledger:
     waste = ledger.largest_waste
     return {
-        **totals_answer(ledger.totals, currency),
-        "largest_waste": None if waste is None else _verdict(waste),
+        **serialize_totals(ledger.totals, currency),
+        "largest_waste": None if waste is None else _serialize_verdict(waste),
         "queued_seconds": round(ledger.waits.queued_s, DIGITS),
         "suspended_seconds": round(ledger.waits.suspended_s, DIGITS),
         "ettr": _goodput_with_queue(ledger),
-        "verdict": _verdict(ledger.verdict),
-        "attempts": [_attempt(attempt, totals_answer(totals, currency)) for attempt, totals in ledger.attempts],
+        "verdict": _serialize_verdict(ledger.verdict),
+        "attempts": [_serialize_attempt(attempt, serialize_totals(totals, currency)) for attempt, totals in ledger.attempts],
     }
 
 
-def group_answer(group: UsageGroup, currency: str | None) -> schemas.UsageGroup:
-    return {**totals_answer(group.totals, currency), "key": group.key, "name": group.name}
+def serialize_usage_group(group: UsageSubtotal, currency: str | None) -> schemas.UsageGroup:
+    return {**serialize_totals(group.totals, currency), "key": group.key, "name": group.name}
 
 
-def idle_answer(report: IdleReport) -> schemas.IdleReport:
-    days: list[schemas.IdleDay] = [{**_idle(idle), "day": day} for day, idle in report.days.items()]
-    return {**_idle(report.total), "unknown_seconds": round(report.unknown_s, DIGITS), "days": days}
+def serialize_idle_report(report: IdleGpuReport) -> schemas.IdleReport:
+    days: list[schemas.IdleDay] = [{**_serialize_idle(idle), "day": day} for day, idle in report.days.items()]
+    return {**_serialize_idle(report.total), "unknown_seconds": round(report.unknown_s, DIGITS), "days": days}
 
 
-def _goodput_with_queue(ledger: Ledger) -> float | None:
+def _goodput_with_queue(ledger: JobLedger) -> float | None:
     goodput = ledger.totals.goodput()
     held_s = ledger.totals.held_s
     return goodput and goodput * held_s / (held_s + ledger.waits.queued_s)
 
 
-def _idle(idle: Idle) -> schemas.Idle:
+def _serialize_idle(idle: IdleGpuTime) -> schemas.Idle:
     return schemas.Idle(
         gpu_hours=idle.gpu_hours,
         cordoned_gpu_hours=idle.cordoned_gpu_hours,
@@ -77,14 +77,19 @@ def _idle(idle: Idle) -> schemas.Idle:
     )
 
 
-def _attempt(attempt: Attempt, totals: schemas.Totals) -> schemas.AttemptTotals:
+def _serialize_attempt(attempt: Attempt, totals: schemas.Totals) -> schemas.AttemptTotals:
     outcome = attempt.outcome
-    return {**totals, "attempt": attempt.number, "created_at": utc(attempt.created_at), "outcome": outcome.value if outcome else None}
+    return {
+        **totals,
+        "attempt": attempt.number,
+        "created_at": format_utc(attempt.created_at),
+        "outcome": outcome.value if outcome else None,
+    }
 
 
-def _verdict(finding: Waste | Bottleneck) -> schemas.Verdict:
+def _serialize_verdict(finding: WasteFinding | BottleneckVerdict) -> schemas.Verdict:
     return schemas.Verdict(kind=finding.kind, message=finding.message, next_step=finding.next_step)
 
 
-def _complete(amounts: Buckets) -> dict[str, float]:
+def _fill_missing_buckets(amounts: BucketAmounts) -> dict[str, float]:
     return {str(bucket): amounts.get(bucket, 0.0) for bucket in Bucket}

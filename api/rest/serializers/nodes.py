@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from pydantic import TypeAdapter
 
-from api.http.timestamps import utc, utc_or_none
+from api.http.timestamps import format_optional_utc, format_utc
 from keepstep import schemas
-from orchestrator.core.nodes.records import Check, Cordon, NodeEvent
+from orchestrator.core.nodes.records import FinishedCheck, NodeCordon, NodeEventRecord
 from orchestrator.services.node_service import NodeView
 from workers.contract.health import Condition, Usage
 
@@ -16,45 +16,71 @@ HISTORY = 100  # events in an answer
 _USAGE = TypeAdapter(Usage)
 
 
-def node_answer(view: NodeView, usage: Usage | None, history: Sequence[NodeEvent] | None = None) -> schemas.Node:
+def serialize_node(view: NodeView, usage: Usage | None, history: Sequence[NodeEventRecord] | None = None) -> schemas.Node:
     record, node, advice = view.record, view.record.seen, view.advice
     return schemas.Node(
-        id=node.id, name=node.name, address=node.address, state=node.state.value, head=node.head, cpus=node.cpus, gpus=node.gpus,
-        memory_gb=node.memory_gb, free_cpus=node.free_cpus, free_gpus=node.free_gpus, free_memory_gb=node.free_memory_gb,
-        gpu_type=node.gpu_type, labels=node.labels, stale=view.stale, wish=record.wish.value,
-        cordons=[_cordon(cordon) for cordon in record.cordons],
-        status=advice.status.value, since=utc(advice.since), why=advice.why, next_step=advice.next_step, remedy=advice.remedy,
-        jobs=list(view.jobs), conditions=[_condition(c, by_server=c in record.found) for c in record.conditions],
+        id=node.id,
+        name=node.name,
+        address=node.address,
+        state=node.state.value,
+        head=node.head,
+        cpus=node.cpus,
+        gpus=node.gpus,
+        memory_gb=node.memory_gb,
+        free_cpus=node.free_cpus,
+        free_gpus=node.free_gpus,
+        free_memory_gb=node.free_memory_gb,
+        gpu_type=node.gpu_type,
+        labels=node.labels,
+        stale=view.stale,
+        wish=record.wish.value,
+        cordons=[_serialize_cordon(cordon) for cordon in record.cordons],
+        status=advice.status.value,
+        since=format_utc(advice.since),
+        why=advice.why,
+        next_step=advice.next_step,
+        remedy=advice.remedy,
+        jobs=list(view.jobs),
+        conditions=[_serialize_condition(c, by_server=c in record.found) for c in record.conditions],
         unavailable_checks=list(record.unavailable_checks),
         pending_check=record.pending_check.level.value if record.pending_check else None,
-        last_check=_check(record.last_check) if record.last_check else None,
+        last_check=_serialize_check(record.last_check) if record.last_check else None,
         usage=_USAGE.dump_python(usage, mode="json") if usage and record.reachable else None,
-        history=None if history is None else _events(history),
-    )  # fmt: skip
+        history=None if history is None else _serialize_events(history),
+    )
 
 
-def cluster_answer(alarms: Sequence[tuple[str, str, float]], history: Sequence[NodeEvent]) -> schemas.Cluster:
-    raised = [schemas.Alarm(reason=reason, message=message, since=utc(since)) for reason, message, since in alarms]
-    return schemas.Cluster(alarms=raised, history=_events(history))
+def serialize_cluster(alarms: Sequence[tuple[str, str, float]], history: Sequence[NodeEventRecord]) -> schemas.Cluster:
+    raised = [schemas.Alarm(reason=reason, message=message, since=format_utc(since)) for reason, message, since in alarms]
+    return schemas.Cluster(alarms=raised, history=_serialize_events(history))
 
 
-def _condition(found: Condition, by_server: bool) -> schemas.Condition:
+def _serialize_condition(found: Condition, by_server: bool) -> schemas.Condition:
     return schemas.Condition(
-        type=found.type, subject=found.subject, status=found.status.value, reason=found.reason, message=found.message,
-        since=utc(found.since), severity=found.severity.value, owner="server" if by_server else "monitor", action=found.action.value,
-        evidence=found.evidence, remedy=found.remedy, latched=found.latched,
-    )  # fmt: skip
+        type=found.type,
+        subject=found.subject,
+        status=found.status.value,
+        reason=found.reason,
+        message=found.message,
+        since=format_utc(found.since),
+        severity=found.severity.value,
+        owner="server" if by_server else "monitor",
+        action=found.action.value,
+        evidence=found.evidence,
+        remedy=found.remedy,
+        latched=found.latched,
+    )
 
 
-def _check(check: Check) -> schemas.Check:
+def _serialize_check(check: FinishedCheck) -> schemas.Check:
     results = [schemas.CheckResult(name=r.name, status=r.status.value, message=r.message, seconds=r.seconds) for r in check.results]
-    return schemas.Check(level=check.level.value, status=check.status.value, at=utc(check.at), results=results)
+    return schemas.Check(level=check.level.value, status=check.status.value, at=format_utc(check.at), results=results)
 
 
-def _events(history: Sequence[NodeEvent]) -> list[schemas.NodeEvent]:
-    return [schemas.NodeEvent(at=utc(event.at), reason=event.reason, message=event.message, actor=event.actor) for event in history]
+def _serialize_events(history: Sequence[NodeEventRecord]) -> list[schemas.NodeEvent]:
+    return [schemas.NodeEvent(at=format_utc(event.at), reason=event.reason, message=event.message, actor=event.actor) for event in history]
 
 
-def _cordon(cordon: Cordon) -> schemas.Cordon:
-    deadline = utc_or_none(cordon.deadline)
-    return schemas.Cordon(wish=cordon.wish.value, owner=cordon.owner, reason=cordon.reason, at=utc(cordon.at), deadline=deadline)
+def _serialize_cordon(cordon: NodeCordon) -> schemas.Cordon:
+    deadline = format_optional_utc(cordon.deadline)
+    return schemas.Cordon(wish=cordon.wish.value, owner=cordon.owner, reason=cordon.reason, at=format_utc(cordon.at), deadline=deadline)

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keepstep.cli.commands.options import AsJson, Reason, StateDir, connect
+from keepstep.cli.commands.options import AsJson, ReasonOption, StateDir, connect
 from keepstep.cli.output import show
 from keepstep.client import discovery
 from keepstep.client.errors import BadInput
-from keepstep.client.transport import Transport
+from keepstep.client.transport import HttpTransport
 
 if TYPE_CHECKING:
     from keepstep.schemas import ChangedUser, User
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 REMOTE_HTTP = re.compile(r"http://(?!(localhost|127[\d.]+|\[::1\])([:/]|$))", re.IGNORECASE)
 user = typer.Typer(help="Add, change and remove users. Only for admins.", no_args_is_help=True, rich_markup_mode=None)
 token = typer.Typer(help="Create, list and revoke tokens.", no_args_is_help=True, rich_markup_mode=None)
-UserName = Annotated[str, typer.Argument(metavar="NAME", help="The user's name. For single sign-on, use the email address.")]
-Projects = Annotated[list[str] | None, typer.Option("--project", help="A project of the user, or '*' for all. Repeat it for more.")]
-Days = Annotated[float, typer.Option(help="Days until the token expires.")]
+UserArgument = Annotated[str, typer.Argument(metavar="NAME", help="The user's name. For single sign-on, use the email address.")]
+ProjectsOption = Annotated[list[str] | None, typer.Option("--project", help="A project of the user, or '*' for all. Repeat it for more.")]
+DaysOption = Annotated[float, typer.Option(help="Days until the token expires.")]
 ROLES = "viewer, submitter, operator or admin."
 AUDIT_ROWS = 50  # in a table
 
@@ -49,50 +49,50 @@ def login(
     if server and "://" not in address:
         raise BadInput(f"URL: must start with https:// or http://; try `keepstep login https://{address}`")
     if REMOTE_HTTP.match(address) and not as_json:
-        show.remark("warning: with http://, your token crosses the network in clear. Ask your admin for an https:// address")
+        show.print_remark("warning: with http://, your token crosses the network in clear. Ask your admin for an https:// address")
     secret = (secret or (typer.prompt("Token", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.readline())).strip()
     if not secret or not secret.isascii() or not secret.isprintable():
         raise BadInput("token: is missing or has invalid characters; paste the whole token that your admin gave you")
-    known = discovery.find(state_dir, address, secret)
+    known = discovery.find_server(state_dir, address, secret)
     pinned = str(certificate.absolute()) if certificate else known.certificate
-    with closing(Transport(address, secret, pinned)) as transport:
+    with closing(HttpTransport(address, secret, pinned)) as transport:
         me: User = transport.get("/me")
     discovery.store_login(discovery.state_folder(state_dir), address, secret, pinned)
     if as_json:
-        show.as_json({**me, "server": address})
+        show.print_json({**me, "server": address})
     else:
-        show.line(f"You are {_described(me)} at {address}.")
+        show.print_line(f"You are {_describe_user(me)} at {address}.")
 
 
 def logout(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Forget the stored server and token. The token stays valid until it is revoked."""
     (discovery.state_folder(state_dir) / discovery.LOGIN_FILE).unlink(missing_ok=True)
-    _done("No login is stored now.", as_json)
+    _print_result("No login is stored now.", as_json)
 
 
-def _described(found: User) -> str:
+def _describe_user(found: User) -> str:
     return f"{found['name']}, with the role {found['role']} in {', '.join(found['projects']).replace('*', 'all projects')}"
 
 
 def _show_warning(changed: ChangedUser) -> None:
     if warning := changed.get("warning"):  # older servers send none
-        show.remark(f"warning: {warning}")
+        show.print_remark(f"warning: {warning}")
 
 
-def _done(text: str, as_json: bool) -> None:
+def _print_result(text: str, as_json: bool) -> None:
     if as_json:
-        show.as_json({"message": text})
+        show.print_json({"message": text})
     else:
-        show.line(text)
+        show.print_line(text)
 
 
 @user.command("add")
 def add_user(
-    name: UserName,
+    name: UserArgument,
     role: Annotated[str, typer.Option(help=ROLES)],
-    projects: Projects = None,
-    days: Days = 365,
-    reason: Reason = "",
+    projects: ProjectsOption = None,
+    days: DaysOption = 365,
+    reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -101,13 +101,13 @@ def add_user(
     new = set(projects or ()) - {"*", *(project["name"] for project in client.projects())}
     added = client.add_user(name, role, projects or (), days)
     for project in sorted(new):
-        show.remark(f"project {project} is new, and has no quota yet; see `keepstep project set`")
+        show.print_remark(f"project {project} is new, and has no quota yet; see `keepstep project set`")
     _show_warning(added)
     if as_json:
-        show.as_json(added)
+        show.print_json(added)
         return
-    show.facts([("user", _described(added)), ("token", added["token"]), ("expires", show.when(added["expires_at"]))])
-    show.remark(f"KeepStep cannot show this token again. The user enters it after `keepstep login {client.address}`")
+    show.print_facts([("user", _describe_user(added)), ("token", added["token"]), ("expires", show.format_time(added["expires_at"]))])
+    show.print_remark(f"KeepStep cannot show this token again. The user enters it after `keepstep login {client.address}`")
 
 
 @user.command("list")
@@ -115,17 +115,17 @@ def list_users(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """List the users. The server's own token belongs to a further one, `admin`."""
     users = connect(state_dir).users()
     if as_json:
-        show.items_as_json(users)
+        show.print_json_items(users)
     else:
-        show.table(["NAME", "ROLE", "PROJECTS"], [[u["name"], u["role"], ", ".join(u["projects"])] for u in users])
+        show.print_table(["NAME", "ROLE", "PROJECTS"], [[u["name"], u["role"], ", ".join(u["projects"])] for u in users])
 
 
 @user.command("set")
 def set_user(
-    name: UserName,
+    name: UserArgument,
     role: Annotated[str | None, typer.Option(help=ROLES)] = None,
-    projects: Projects = None,
-    reason: Reason = "",
+    projects: ProjectsOption = None,
+    reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -133,33 +133,33 @@ def set_user(
     changed = connect(state_dir, reason).change_user(name, role, projects or ())
     _show_warning(changed)
     if as_json:
-        show.as_json(changed)
+        show.print_json(changed)
     else:
-        show.line(f"The user is now {_described(changed)}.")
+        show.print_line(f"The user is now {_describe_user(changed)}.")
 
 
 @user.command("remove")
-def remove_user(name: UserName, reason: Reason = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def remove_user(name: UserArgument, reason: ReasonOption = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Remove a user, with their tokens and all tokens and targets that came from these. Their jobs go on."""
     connect(state_dir, reason).remove_user(name)
-    _done(f"User {name} is removed.", as_json)
+    _print_result(f"User {name} is removed.", as_json)
 
 
 @token.command("add")
 def add_token(
     name: Annotated[str, typer.Argument(help="What the token is for, such as laptop or ci.")] = "unnamed",
     owner: Annotated[str | None, typer.Option("--user", help="For admins: whose token it is. Default: yours.")] = None,
-    days: Days = 365,
-    reason: Reason = "",
+    days: DaysOption = 365,
+    reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Create a token and print it, this one time. Unless you are an admin, it expires no later than the one that you use now."""
     added = connect(state_dir, reason).add_token(name, owner, days)
     if as_json:
-        show.as_json(added)
+        show.print_json(added)
     else:
-        show.facts([("id", added["id"]), ("token", added["token"]), ("expires", show.when(added["expires_at"]))])
+        show.print_facts([("id", added["id"]), ("token", added["token"]), ("expires", show.format_time(added["expires_at"]))])
 
 
 @token.command("list")
@@ -167,22 +167,22 @@ def list_tokens(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """List your tokens. An admin sees those of all users."""
     tokens = connect(state_dir).tokens()
     if as_json:
-        show.items_as_json(tokens)
+        show.print_json_items(tokens)
     else:
-        rows = [[t["id"], t["user"], t["name"], show.when(t["last_used_at"]), show.when(t["expires_at"])] for t in tokens]
-        show.table(["ID", "USER", "NAME", "LAST USED", "EXPIRES"], rows)
+        rows = [[t["id"], t["user"], t["name"], show.format_time(t["last_used_at"]), show.format_time(t["expires_at"])] for t in tokens]
+        show.print_table(["ID", "USER", "NAME", "LAST USED", "EXPIRES"], rows)
 
 
 @token.command("revoke")
 def revoke_token(
     token_id: Annotated[str, typer.Argument(metavar="ID", help="As in `keepstep token list`.")],
-    reason: Reason = "",
+    reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """End a token at once, with all sessions, tokens and targets that came from it."""
     connect(state_dir, reason).revoke_token(token_id)
-    _done(f"Token {token_id} is revoked, with all tokens and targets that came from it.", as_json)
+    _print_result(f"Token {token_id} is revoked, with all tokens and targets that came from it.", as_json)
 
 
 def audit(
@@ -200,10 +200,10 @@ def audit(
     found = connect(state_dir).audit(since, user=who, action=action, target=target, project=project)
     entries = list(islice(found, limit or (None if as_json or as_csv else AUDIT_ROWS)))
     if as_json:
-        show.items_as_json(entries)
+        show.print_json_items(entries)
     elif as_csv:
         columns = ["id", "at", "user", "action", "target", "project", "reason", "detail", "address", "token_id", "status"]
-        show.as_csv(columns, ([dict(entry)[name] for name in columns] for entry in entries))
+        show.print_csv(columns, ([dict(entry)[name] for name in columns] for entry in entries))
     else:
-        rows = [[show.when(e["at"]), e["user"], e["action"], e["target"], e["status"], e["reason"], e["detail"]] for e in entries]
-        show.table(["AT", "USER", "ACTION", "TARGET", "STATUS", "REASON", "DETAIL"], rows, cut=("REASON", "DETAIL"))
+        rows = [[show.format_time(e["at"]), e["user"], e["action"], e["target"], e["status"], e["reason"], e["detail"]] for e in entries]
+        show.print_table(["AT", "USER", "ACTION", "TARGET", "STATUS", "REASON", "DETAIL"], rows, cut=("REASON", "DETAIL"))

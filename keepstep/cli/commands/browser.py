@@ -31,9 +31,9 @@ def open_pages(
     client = connect(state_dir)
     link = client.login_link("/jobs" if job is None else f"/jobs/{client.get(job)['id']}")
     if as_json:
-        show.as_json({"url": link})
+        show.print_json({"url": link})
         return
-    show.remark("This link signs you in. It works once, within 5 minutes:")
+    show.print_remark("This link signs you in. It works once, within 5 minutes:")
     print(link, flush=True)
     if browser and (sys.platform != "linux" or any(os.environ.get(name) for name in DESKTOP)):
         with suppress(OSError):  # the printed link still works

@@ -63,20 +63,20 @@ def checkpoints(
     if len(words) == 1:
         _list(client, words[0], as_json)
         return
-    verb, job, step = _parsed(words)
+    verb, job, step = _parse_arguments(words)
     if verb == "download":
         _download(client, job, step, None if output is None else Path(output), as_json)
         return
     found = {"verify": client.verify_checkpoint, "pin": client.pin_checkpoint, "unpin": client.unpin_checkpoint}[verb](job, step)
     if as_json:
-        show.as_json(found)
+        show.print_json(found)
     else:
-        show.line(f"step {found['step']}: {_state(found)}")
+        show.print_line(f"step {found['step']}: {_describe_state(found)}")
     if verb == "verify" and found["problem"]:
         raise typer.Exit(1)
 
 
-def _parsed(words: list[str]) -> tuple[str, str, CheckpointStep]:
+def _parse_arguments(words: list[str]) -> tuple[str, str, CheckpointStep]:
     if len(words) != 3 or words[0] not in VERBS:
         raise BadInput(f"write JOB to list its checkpoints, or one of {', '.join(VERBS)}, followed by JOB and STEP, or export JOB [STEP]")
     return words[0], words[1], parse_step(*words[1:])
@@ -94,22 +94,22 @@ def parse_step(job: str, word: str) -> CheckpointStep:
 def _list(client: Client, job: str, as_json: bool) -> None:
     items = client.checkpoints(job)
     if as_json:
-        show.items_as_json(items)
+        show.print_json_items(items)
         return
-    show.table(
+    show.print_table(
         ["STEP", "SIZE", "COMMITTED", "STATE", "URL"],
-        [[c["step"], format_bytes(c["bytes"]), show.when(c["committed_at"]), _state(c), c["url"]] for c in items],
+        [[c["step"], format_bytes(c["bytes"]), show.format_time(c["committed_at"]), _describe_state(c), c["url"]] for c in items],
     )
 
 
-def _state(checkpoint: Checkpoint) -> str:
-    return f"{_condition(checkpoint)}{', pinned' if checkpoint['pinned'] else ''}"
+def _describe_state(checkpoint: Checkpoint) -> str:
+    return f"{_describe_condition(checkpoint)}{', pinned' if checkpoint['pinned'] else ''}"
 
 
-def _condition(checkpoint: Checkpoint) -> str:
+def _describe_condition(checkpoint: Checkpoint) -> str:
     if checkpoint["problem"]:
         return f"damaged: {checkpoint['problem']}"
-    read = "not verified yet" if checkpoint["verified_at"] is None else f"verified {show.when(checkpoint['verified_at'])}"
+    read = "not verified yet" if checkpoint["verified_at"] is None else f"verified {show.format_time(checkpoint['verified_at'])}"
     if checkpoint["ruined"]:
         return f"{read}, ruined by NaN or rolled back"
     return read if checkpoint["finite"] else f"{read}, with NaN or infinite metrics"
@@ -117,27 +117,29 @@ def _condition(checkpoint: Checkpoint) -> str:
 
 def _download(client: Client, job: str, step: CheckpointStep, output: Path | None, as_json: bool) -> None:
     if step == "latest" and (listed := client.checkpoints(job)) and listed[0]["ruined"]:
-        show.remark(f"step {listed[0]['step']} is ruined by NaN or rolled back, so `latest` skips it. To get it anyway, name its step")
+        show.print_remark(
+            f"step {listed[0]['step']} is ruined by NaN or rolled back, so `latest` skips it. To get it anyway, name its step"
+        )
     if output == Path("-"):
         client.read_checkpoint(job, step, sys.stdout.buffer)
         return
     file = client.download_checkpoint(job, step, output)
     size = file.stat().st_size
     if as_json:
-        show.as_json({"file": str(file), "bytes": size})
+        show.print_json({"file": str(file), "bytes": size})
     else:
-        show.remark(f"{file}: {format_bytes(size)}")
+        show.print_remark(f"{file}: {format_bytes(size)}")
 
 
 def _export(
     words: list[str], output: str | None, options: tuple[str, str, int | None, int | None], as_json: bool, state_dir: Path | None
 ) -> None:
-    from keepstep.client.checkpoint_export import Choice, export_file, export_job
+    from keepstep.client.checkpoint_export import ExportOptions, export_file, export_job
     from keepstep.snapshot.formats.checkpoint_format import MANIFEST
 
     if len(words) > 2 or not output or output == "-":
         raise BadInput("write `keepstep checkpoints export JOB [STEP] -o PATH`, where PATH is a file or a folder")
-    source, target, choice = words[0], Path(output), Choice(*options)
+    source, target, choice = words[0], Path(output), ExportOptions(*options)
     if output.endswith("/"):
         target.mkdir(parents=True, exist_ok=True)
     is_job = len(words) > 1 or re.fullmatch(JOB, source)  # a job can plant a folder with its id, as in /tmp
@@ -146,9 +148,9 @@ def _export(
     else:
         done = export_job(connect(state_dir), source, parse_step(*words) if words[1:] else None, target, choice)
     if as_json:
-        show.as_json(done)
+        show.print_json(done)
         return
     for warning in done["warnings"]:
-        show.remark(f"warning: {warning}")
+        show.print_remark(f"warning: {warning}")
     stage = f", stage {done['stage']} of {done['stages']}" if done["stages"] > 1 else ""
-    show.remark(f"{done['path']}: {choice.part} of step {done['step']}{stage}, {format_bytes(done['bytes'])}")
+    show.print_remark(f"{done['path']}: {choice.part} of step {done['step']}{stage}, {format_bytes(done['bytes'])}")

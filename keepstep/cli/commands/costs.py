@@ -26,19 +26,19 @@ def ledger(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> 
     with connect(state_dir) as client:
         found = client.ledger(job)
     if as_json:
-        show.as_json(found)
+        show.print_json(found)
     elif not found["held_seconds"]:
-        show.facts([("cost", "nothing: the job has not held any nodes"), _waits(found)])
+        show.print_facts([("cost", "nothing: the job has not held any nodes"), _waits(found)])
     else:
-        show.facts([*_summary(found), *_job_facts(found)])
-        unit = _unit(found)
-        _buckets(found, unit)
+        show.print_facts([*_summary(found), *_job_facts(found)])
+        unit = _choose_unit(found)
+        _print_buckets(found, unit)
         if len(found["attempts"]) > 1:
             print()
             rows = [
                 (a["attempt"], a["outcome"], format_duration(a["held_seconds"]), a["steps"], *_cells(a, unit)) for a in found["attempts"]
             ]
-            show.table(["ATTEMPT", "OUTCOME", "TIME", "STEPS", *_columns(unit)], rows)
+            show.print_table(["ATTEMPT", "OUTCOME", "TIME", "STEPS", *_columns(unit)], rows)
 
 
 def usage(
@@ -66,26 +66,28 @@ def usage(
     with connect(state_dir) as client:
         report = client.usage(group_by, since, until, limit)
     if as_json:
-        show.as_json(report)
+        show.print_json(report)
     elif as_csv:
         write_csv(report["items"])
     elif not report["items"]:
-        show.line("No job held any nodes in this time.")
+        show.print_line("No job held any nodes in this time.")
         if facts := [*_idle_facts(report)]:
-            show.facts(facts)
+            show.print_facts(facts)
     else:
-        show.facts([("time", f"from {since or 'the first job'} until {until or 'now'}"), *_summary(report["total"]), *_idle_facts(report)])
+        show.print_facts(
+            [("time", f"from {since or 'the first job'} until {until or 'now'}"), *_summary(report["total"]), *_idle_facts(report)]
+        )
         print()
-        _groups(report["items"], group_by, _unit(report["total"]))
+        _print_groups(report["items"], group_by, _choose_unit(report["total"]))
         if report["next_cursor"] is not None:
-            show.remark(f"only the first {limit} rows are shown; raise --limit to see more")
-        _buckets(report["total"], _unit(report["total"]))
+            show.print_remark(f"only the first {limit} rows are shown; raise --limit to see more")
+        _print_buckets(report["total"], _choose_unit(report["total"]))
     if group_by == "day" and not (as_json or as_csv) and (idle := report.get("idle")) and idle["capacity_gpu_hours"]:
         print()
         rows = [
             (day["day"], _idle_text(day, report["total"]["currency"]), format_duration(day["recorded_seconds"])) for day in idle["days"]
         ]
-        show.table(["DAY", "IDLE GPUS", "RECORDED"], rows)
+        show.print_table(["DAY", "IDLE GPUS", "RECORDED"], rows)
 
 
 def _idle_facts(report: UsageReport) -> Iterator[tuple[str, str]]:
@@ -102,10 +104,10 @@ def _idle_text(idle: Idle, currency: str | None) -> str:
     if idle["share"] is None:
         return "no GPUs"
     cost = "" if idle["cost"] is None else f"{'at least ' * bool(idle['missing_prices'])}{format_amount(idle['cost'])} {currency} for "
-    return f"{cost}{format_amount(idle['gpu_hours'])} GPU hours ({_percent(idle['share'])} of the cluster)"
+    return f"{cost}{format_amount(idle['gpu_hours'])} GPU hours ({_format_percent(idle['share'])} of the cluster)"
 
 
-def _groups(groups: Sequence[UsageGroup], group_by: str, unit: str) -> None:
+def _print_groups(groups: Sequence[UsageGroup], group_by: str, unit: str) -> None:
     rows = []
     no_key = "(unknown)" if group_by == "user" else "(no label)"
     for group in groups:
@@ -113,18 +115,18 @@ def _groups(groups: Sequence[UsageGroup], group_by: str, unit: str) -> None:
         waste = group["largest_waste"]
         rows.append((*names, *_cells(group, unit), waste and BUCKETS.get(waste["kind"], waste["kind"])))
     keys = ["JOB ID", "NAME"] if group_by == "job" else [group_by.removeprefix("label:").upper()]
-    show.listing([*keys, *_columns(unit), "LARGEST WASTE"], rows, ("GOODPUT", "LOST TO FAILURES", "LARGEST WASTE", "JOB ID"))
+    show.print_listing([*keys, *_columns(unit), "LARGEST WASTE"], rows, ("GOODPUT", "LOST TO FAILURES", "LARGEST WASTE", "JOB ID"))
 
 
-def in_short(totals: Totals) -> str:
+def summarize_totals(totals: Totals) -> str:
     """Return cost and goodput in one line; empty if no nodes were held."""
-    goodput = _percent(totals["goodput"])
+    goodput = _format_percent(totals["goodput"])
     return dict(_summary(totals))["cost"] + (f"; goodput {goodput}" if goodput else "") if totals["held_seconds"] else ""
 
 
 def write_csv(groups: Sequence[UsageGroup], file: TextIO | None = None) -> None:
     """Write one row per group, by default to stdout."""
-    show.as_csv([*CSV_FIELDS, *(f"{name}_seconds" for name in TIMED), "missing_prices"], map(_csv_row, groups), file)
+    show.print_csv([*CSV_FIELDS, *(f"{name}_seconds" for name in TIMED), "missing_prices"], map(_csv_row, groups), file)
 
 
 def _csv_row(group: Mapping[str, Any]) -> list[Any]:
@@ -132,23 +134,23 @@ def _csv_row(group: Mapping[str, Any]) -> list[Any]:
 
 
 def _summary(totals: Totals) -> Iterator[tuple[str, str]]:
-    unit, waste = _unit(totals), totals["largest_waste"]
+    unit, waste = _choose_unit(totals), totals["largest_waste"]
     amounts = _amounts(totals, unit)
     whole = sum(amounts.values())
     hours = " and ".join(
         f"{format_amount(n)} {kind} hours" for kind, n in (("GPU", totals["gpu_hours"]), ("CPU", totals["cpu_hours"])) if n
     )
-    yield "cost", hours if totals["cost"] is None else f"{_at_least(totals)}{format_amount(whole)} {unit} for {hours}"
+    yield "cost", hours if totals["cost"] is None else f"{_lower_bound_prefix(totals)}{format_amount(whole)} {unit} for {hours}"
     if totals["missing_prices"]:
         lacking = f"missing: {', '.join(totals['missing_prices'])}" if totals["currency"] else "none set, so costs are in hours"
         yield "prices", f"{lacking}. An admin can add [[prices]] to the server's config.toml."
     basis = _basis(totals)
-    goodput = _percent(totals["goodput"])
+    goodput = _format_percent(totals["goodput"])
     yield "goodput", f"{goodput} of the {basis.name} went into new steps" if goodput else "unknown, because no steps were reported"
     for name, buckets in (("lost to failures", FAILURES), ("other overhead", OVERHEAD)):
         amount = sum(amounts.get(bucket, 0.0) for bucket in buckets)
         share = basis.share(buckets)
-        yield name, f"{format_amount(amount)} {unit} ({_percent(share)})" if amount or share else "nothing"
+        yield name, f"{format_amount(amount)} {unit} ({_format_percent(share)})" if amount or share else "nothing"
     yield "largest waste", waste["message"] if waste else "nothing notable"
     if waste and waste["next_step"]:
         yield "what to change", waste["next_step"]
@@ -159,7 +161,7 @@ def _job_facts(found: Ledger) -> Iterator[tuple[str, str]]:
     advised = waste is not None and waste["next_step"] == verdict["next_step"]
     yield "speed of steps", verdict["message"] if advised else f"{verdict['message']} {verdict['next_step']}".rstrip()
     if steps := found["steps"]:
-        unit = _unit(found)
+        unit = _choose_unit(found)
         yield "steps", f"{steps:,}, at {format_amount(1000 * sum(_amounts(found, unit).values()) / steps)} {unit} per 1,000"
     yield _waits(found)
 
@@ -169,17 +171,19 @@ def _waits(found: Ledger) -> tuple[str, str]:
     return "free of charge", f"{format_duration(found['queued_seconds'])} in the queue{suspended}"
 
 
-def _buckets(totals: Totals, unit: str) -> None:
+def _print_buckets(totals: Totals, unit: str) -> None:
     amounts = _amounts(totals, unit)
     basis = _basis(totals)
     rows = []
     for name in sorted(amounts, key=lambda name: -basis.share([name])):
         seconds = totals["buckets"][name] or None  # spare nodes cost money, but take none of the job's time
         if seconds or basis.share([name]):
-            rows.append((BUCKETS.get(name, name), format_duration(seconds), format_amount(amounts[name]), _percent(basis.share([name]))))
-    rows.append(("total", format_duration(totals["held_seconds"]), format_amount(sum(amounts.values())), _percent(1)))
+            rows.append(
+                (BUCKETS.get(name, name), format_duration(seconds), format_amount(amounts[name]), _format_percent(basis.share([name])))
+            )
+    rows.append(("total", format_duration(totals["held_seconds"]), format_amount(sum(amounts.values())), _format_percent(1)))
     print()
-    show.table(["SPENT ON", "TIME", unit.upper(), f"OF {basis.name.upper()}"], rows)
+    show.print_table(["SPENT ON", "TIME", unit.upper(), f"OF {basis.name.upper()}"], rows)
 
 
 def _columns(unit: str) -> list[str]:
@@ -187,13 +191,17 @@ def _columns(unit: str) -> list[str]:
 
 
 def _cells(totals: Totals, unit: str) -> tuple[str | None, ...]:
-    amounts, goodput = _amounts(totals, unit), _percent(totals["goodput"])
+    amounts, goodput = _amounts(totals, unit), _format_percent(totals["goodput"])
     if not amounts:
         return "no price", None, goodput
-    return _at_least(totals) + format_amount(sum(amounts.values())), format_amount(sum(amounts[name] for name in FAILURES)), goodput
+    return (
+        _lower_bound_prefix(totals) + format_amount(sum(amounts.values())),
+        format_amount(sum(amounts[name] for name in FAILURES)),
+        goodput,
+    )
 
 
-def _unit(totals: Totals) -> str:
+def _choose_unit(totals: Totals) -> str:
     """Return the best unit for costs: money, else GPU hours, else CPU hours."""
     if totals["cost"] is not None and totals["currency"]:
         return totals["currency"]
@@ -205,7 +213,7 @@ def _amounts(totals: Totals, unit: str) -> dict[str, float]:
     return hours.get(unit) or totals["cost_by_bucket"] or {}
 
 
-def _at_least(totals: Totals) -> str:
+def _lower_bound_prefix(totals: Totals) -> str:
     return "at least " if totals["missing_prices"] and totals["cost"] is not None else ""
 
 
@@ -214,5 +222,5 @@ def _basis(totals: Totals) -> ShareBasis:
     return ShareBasis.choose(costs, totals["gpu_hours_by_bucket"], totals["cpu_hours_by_bucket"], bool(totals["missing_prices"]))
 
 
-def _percent(share: float | None) -> str | None:
+def _format_percent(share: float | None) -> str | None:
     return format_percent(share, decimals=1) or None

@@ -10,7 +10,7 @@ import typer
 
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
 from keepstep.cli.output import show
-from keepstep.cli.output.terminal import own
+from keepstep.cli.output.terminal import raw_stream
 from keepstep.common.formatting.units import format_bytes
 
 
@@ -27,9 +27,9 @@ def files(
     """
     items = connect(state_dir).files(job, path.rstrip("/"))
     if as_json:
-        show.items_as_json(items)
+        show.print_json_items(items)
     else:
-        show.table(["SIZE", "PATH"], [[format_bytes(file["bytes"]), file["path"]] for file in items])
+        show.print_table(["SIZE", "PATH"], [[format_bytes(file["bytes"]), file["path"]] for file in items])
 
 
 def download(
@@ -55,12 +55,12 @@ def download(
     folder = output or Path(job)
     columns = progress.BarColumn(), progress.DownloadColumn(), progress.TransferSpeedColumn(), progress.TimeRemainingColumn()
     with progress.Progress(
-        *columns, console=Console(file=own(sys.stderr)), transient=True, disable=as_json or not sys.stderr.isatty()
+        *columns, console=Console(file=raw_stream(sys.stderr)), transient=True, disable=as_json or not sys.stderr.isatty()
     ) as bar:
         task = bar.add_task("")
         saved = client.download(job, what, folder, lambda done, total: bar.update(task, completed=done, total=total))
     if as_json:
-        show.items_as_json({**file, "saved_as": str(path)} for path, file in saved.items())
+        show.print_json_items({**file, "saved_as": str(path)} for path, file in saved.items())
     else:
         size = format_bytes(sum(file["bytes"] for file in saved.values()))
-        show.line(f"Saved and verified {len(saved)} file{'s' * (len(saved) != 1)} ({size}) in {folder}")
+        show.print_line(f"Saved and verified {len(saved)} file{'s' * (len(saved) != 1)} ({size}) in {folder}")

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.cli.commands import costs
 from keepstep.cli.output import show
-from keepstep.common.formatting.failure_cost import loss_text
-from keepstep.common.formatting.speed import speed
+from keepstep.common.formatting.failure_cost import describe_lost_work
+from keepstep.common.formatting.speed import format_speed
 
 if TYPE_CHECKING:
     from keepstep.schemas import Job, Ledger, Rank
 
 MAX_NODES = 8  # to name
-Facts = Iterator[tuple[str, Any]]
+FactRows = Iterator[tuple[str, Any]]
 
 
-def job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str, Any]]:
+def list_job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str, Any]]:
     """Return names and values, the most urgent first and without empty ones."""
     spec, origin = job["spec"], job["origin"]
     may_become = not job["preemptible"] and spec.get("preemptible") == "auto" and job["ended_at"] is None
@@ -27,12 +27,12 @@ def job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str
         ("state", job["state"]),
         ("reason", ": ".join(filter(None, (job["reason"], show.format_message(job))))),
         *(("warning", text) for text in show.format_warnings(job["warnings"])),
-        *_progress(job, ranks),
-        *_times(job),
-        ("nodes", _nodes(job, ranks)),
-        ("cost", costs.in_short(ledger)),
+        *_describe_progress(job, ranks),
+        *_describe_times(job),
+        ("nodes", _describe_nodes(job, ranks)),
+        ("cost", costs.summarize_totals(ledger)),
         ("max_cost", (limit := job.get("max_cost")) and f"{limit:,.10g}"),
-        *_recovery(job),
+        *_describe_recovery(job),
         ("member of", job.get("member_of")),
         ("results", job.get("members") and f"`keepstep report {job['id']}`; members: `keepstep ls --member-of {job['id']}`"),
         ("retry of", job["parent"]),
@@ -56,7 +56,7 @@ def format_settings(values: dict[str, Any]) -> str:
     return ", ".join(f"{name}={value:g}" if isinstance(value, float) else f"{name}={value}" for name, value in values.items())
 
 
-def _progress(job: Job, ranks: Sequence[Rank]) -> Facts:
+def _describe_progress(job: Job, ranks: Sequence[Rank]) -> FactRows:
     step, goal = job["step"], job["spec"]["success"]["steps"]
     if step is not None:
         share = f" of {goal:,} ({100 * step // goal} %)" if goal and step < goal else ""
@@ -66,26 +66,29 @@ def _progress(job: Job, ranks: Sequence[Rank]) -> Facts:
     last = max(filter(None, (rank["step_at"] for rank in ranks)), default=None) if job["state"] == "RUNNING" else None
     if step is not None and all((rank["step"] or 0) < step for rank in ranks):  # a large job reports its ranks less often than its step
         last = None
-    yield "speed", ", ".join(filter(None, (speed(job["steps_per_second"]), last and f"last step {show.age(last)} ago")))
+    yield "speed", ", ".join(filter(None, (format_speed(job["steps_per_second"]), last and f"last step {show.format_age(last)} ago")))
     yield "metrics", job["metrics"]
 
 
-def _times(job: Job) -> Facts:
+def _describe_times(job: Job) -> FactRows:
     past = {
-        "last seen": job["unreachable_since"], "submitted": job["created_at"], "started": job["started_at"],
-        "suspended": job["suspended_at"], "ended": job["ended_at"],
-    }  # fmt: skip
+        "last seen": job["unreachable_since"],
+        "submitted": job["created_at"],
+        "started": job["started_at"],
+        "suspended": job["suspended_at"],
+        "ended": job["ended_at"],
+    }
     for name, at in past.items():
-        yield name, at and f"{show.when(at)} ({show.age(at)} ago)"
+        yield name, at and f"{show.format_time(at)} ({show.format_age(at)} ago)"
     stop = job.get("cost_stop")  # an older server has no such field
     for name, at in (("will start", job["estimated_start_at"]), ("will stop" if stop else "will end", job["estimated_end_at"])):
-        yield name, at and f"in about {show.until(at)} ({show.when(at)})"
+        yield name, at and f"in about {show.format_time_until(at)} ({show.format_time(at)})"
     yield "cost limit", stop and stop["message"]
     if job["state"] == "RUNNING" and job["best_step"] is not None and not job["spec"]["success"]["steps"]:
         yield "will end", "unknown; set `success.steps` in the job spec to get an estimate"
 
 
-def _nodes(job: Job, ranks: Sequence[Rank]) -> str:
+def _describe_nodes(job: Job, ranks: Sequence[Rank]) -> str:
     """Name the nodes of the newest attempt, unless the job has left them to wait."""
     names = [*dict.fromkeys(rank["node_name"] for rank in ranks)]
     if not names or job["state"] in ("PENDING", "SUSPENDED"):
@@ -94,7 +97,7 @@ def _nodes(job: Job, ranks: Sequence[Rank]) -> str:
     return f"{', '.join(names[:MAX_NODES])}{more} ({len(ranks)} rank{'s' * (len(ranks) > 1)})"
 
 
-def _recovery(job: Job) -> Facts:
+def _describe_recovery(job: Job) -> FactRows:
     yield "protection", show.format_protection(job)
     if job["checkpoint_step"] is not None:
         yield "checkpoint", f"step {job['checkpoint_step']:,}"
@@ -103,7 +106,7 @@ def _recovery(job: Job) -> Facts:
     losses = {"if a rank fails": job.get("rank_loss"), "if a node fails": job.get("node_loss")}  # an older server has neither
     if job.get("protection") != "none":  # else that line has the loss
         for name, loss in losses.items():
-            yield name, loss and loss_text(loss["steps"], loss["seconds"], loss["source"], loss.get("shares_machine", False))
+            yield name, loss and describe_lost_work(loss["steps"], loss["seconds"], loss["source"], loss.get("shares_machine", False))
     yield "snapshot copy", job.get("copy_message")
     yield "restarts", job["restarts"]
     left = {kind: max(0, budget["limit"] - budget["used"]) for kind, budget in job["budgets"].items() if budget["used"]}

@@ -15,39 +15,50 @@ import typer
 
 from keepstep.cli.commands import reports, watch
 from keepstep.cli.commands.checkpoints import parse_step
-from keepstep.cli.commands.job_details import format_settings, job_facts
-from keepstep.cli.commands.options import AsJson, FileArgument, FileOption, JobRef, Reason, StateDir, amount, choose_file, connect
+from keepstep.cli.commands.job_details import format_settings, list_job_facts
+from keepstep.cli.commands.options import (
+    AsJson,
+    FileArgument,
+    FileOption,
+    JobRef,
+    ReasonOption,
+    StateDir,
+    choose_file,
+    connect,
+    parse_max_cost,
+)
 from keepstep.cli.output import show
-from keepstep.cli.output.follow import follow
+from keepstep.cli.output.follow import follow_logs
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import BadInput
 from keepstep.command import command_line
 from keepstep.command.translation import find_tool
-from keepstep.common.formatting.speed import speed
-from keepstep.common.validation.secret_detection import exposed
-from keepstep.frameworks.registry import base_of
+from keepstep.common.formatting.speed import format_speed
+from keepstep.common.validation.secret_detection import find_secrets
+from keepstep.frameworks.registry import base_framework
 from keepstep.schemas.drills import FAULTS
 
 if TYPE_CHECKING:
-    from keepstep.client.submission.file_selection import Survey
-    from keepstep.client.submission.job_file import JobFile
+    from keepstep.client.submission.file_selection import FolderSurvey
+    from keepstep.client.submission.job_file import LoadedJobSpec
     from keepstep.schemas import Job, JobState, Plan
 
-Detach = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
-WaitFor = Annotated[bool, typer.Option("--wait", help="Wait until the job ends, without printing logs.")]
-Settings = Annotated[
+DetachOption = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
+WaitOption = Annotated[bool, typer.Option("--wait", help="Wait until the job ends, without printing logs.")]
+SetOption = Annotated[
     list[str] | None,
     typer.Option(
-        "--set", metavar="FIELD=VALUE",
+        "--set",
+        metavar="FIELD=VALUE",
         help="Change a field of the job spec, such as env.LR=1e-4 or checkpoint.every_steps=50. Repeat it for more fields. "
         "env.NAME=null removes a variable. secrets.NAME without a value takes the value from your environment.",
     ),
-]  # fmt: skip
-Array = Annotated[
+]
+ArrayOption = Annotated[
     str | None,
     typer.Option(metavar="FIRST-LAST[%AT_ONCE]", help="Run one job for each number, such as 0-99%8. Each gets it in KEEPSTEP_ARRAY_INDEX."),
 ]
-After = Annotated[
+AfterOption = Annotated[
     list[str] | None,
     typer.Option(metavar="JOB[:STATE]", help="Start after this job has succeeded, or with :failed or :ended. Repeat it for more jobs."),
 ]
@@ -56,11 +67,11 @@ After = Annotated[
 def submit(
     file: FileArgument = None,
     file_option: FileOption = None,
-    settings: Settings = None,
-    array: Array = None,
-    after: After = None,
-    detach: Detach = False,
-    wait_for: WaitFor = False,
+    settings: SetOption = None,
+    array: ArrayOption = None,
+    after: AfterOption = None,
+    detach: DetachOption = False,
+    wait_for: WaitOption = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -68,17 +79,19 @@ def submit(
 
     Exit codes: 0 SUCCEEDED, or submitted with -d; 1 FAILED; 3 CANCELLED; 2 not accepted.
     """
-    send(with_others(_read(choose_file(file, file_option), settings), array, after), detach, wait_for, as_json, state_dir)
+    submit_and_follow(
+        apply_array_and_after(_read(choose_file(file, file_option), settings), array, after), detach, wait_for, as_json, state_dir
+    )
 
 
-def _read(file: Path, settings: list[str] | None) -> JobFile:
+def _read(file: Path, settings: list[str] | None) -> LoadedJobSpec:
     from keepstep.cli import spec_overrides
     from keepstep.client.submission import job_file
 
-    return job_file.read(file, spec_overrides.read(settings or ()))
+    return job_file.read_job_file(file, spec_overrides.parse_changes(settings or ()))
 
 
-def with_others(read: JobFile, array: str | None, after: list[str] | None) -> JobFile:
+def apply_array_and_after(read: LoadedJobSpec, array: str | None, after: list[str] | None) -> LoadedJobSpec:
     """Return the job with what --array and --after say."""
     spec = dict(read.spec)
     if array is not None:
@@ -94,10 +107,10 @@ def with_others(read: JobFile, array: str | None, after: list[str] | None) -> Jo
     return replace(read, spec=spec)
 
 
-def send(read: JobFile, detach: bool, wait_for: bool, as_json: bool, state_dir: Path | None) -> None:
+def submit_and_follow(read: LoadedJobSpec, detach: bool, wait_for: bool, as_json: bool, state_dir: Path | None) -> None:
     """Submit a job, and continue as the options of `submit` say."""
     client = connect(state_dir)
-    upload = _upload(read.upload, as_json)
+    upload = _report_upload(read.upload, as_json)
     made = client.submit(read)
     _show_choices(made, as_json, read.guessed)
     _advise(read)
@@ -110,10 +123,10 @@ def retry(
     step: Annotated[
         str | None, typer.Option(help="Step of the checkpoint to start from. Default: `latest`, the newest intact one.")
     ] = None,
-    settings: Settings = None,
+    settings: SetOption = None,
     working_dir: Annotated[Path | None, typer.Option(help="Upload this folder and run its code. Default: the same code.")] = None,
-    detach: Detach = False,
-    wait_for: WaitFor = False,
+    detach: DetachOption = False,
+    wait_for: WaitOption = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -126,16 +139,16 @@ def retry(
     if settings:
         from keepstep.cli import spec_overrides as given
 
-        changes = given.read(settings)
+        changes = given.parse_changes(settings)
     if working_dir is not None and "working_dir" in changes:
         raise BadInput("working_dir: is given with both --working-dir and --set; use one of them")
     folder, found = working_dir or changes.pop("working_dir", None), None
     if folder is not None:
         from keepstep.client.submission import job_file
 
-        found = job_file.look(folder)
+        found = job_file.survey_working_dir(folder)
     client = connect(state_dir)
-    upload = _upload(found, as_json)
+    upload = _report_upload(found, as_json)
     start = None if step is None else parse_step(job, step)
     made = client.retry(job, step=start, changes=changes, command=command or None, working_dir=found)
     _show_choices(made, as_json)
@@ -144,14 +157,14 @@ def retry(
 
         remark = describe_old_code(made) if found is None else describe_old_settings(made)
         if remark:
-            show.remark(remark)
+            show.print_remark(remark)
     _print_and_follow(client, made, upload, detach, wait_for, as_json)
 
 
-def show_plan_warnings(answer: Plan, read: JobFile) -> None:
+def show_plan_warnings(answer: Plan, read: LoadedJobSpec) -> None:
     """Print the server's warnings, and then advice on the job file."""
     for warning in answer.get("warnings", []):  # an older server sends none
-        show.remark(f"warning: {warning}")
+        show.print_remark(f"warning: {warning}")
     _advise(read)
 
 
@@ -159,66 +172,72 @@ def _show_choices(answer: Job | Plan, as_json: bool, guessed: dict[str, str] | N
     """Print what the server chose, and its caveat. An older server sends neither."""
     chosen = (guessed or {}) | answer.get("chosen", {})
     if chosen and not as_json:
-        show.remark(f"chose {format_settings(chosen)}; change that with --set FIELD=VALUE")
+        show.print_remark(f"chose {format_settings(chosen)}; change that with --set FIELD=VALUE")
         if chosen.get("resources.processes_per_node", 1) != 1:
-            show.remark("each rank runs your script. If it starts its own processes or uses all GPUs, set resources.processes_per_node=1")
+            show.print_remark(
+                "each rank runs your script. If it starts its own processes or uses all GPUs, set resources.processes_per_node=1"
+            )
     if answer.get("caveat"):
-        show.remark(answer["caveat"])
+        show.print_remark(answer["caveat"])
 
 
-def _advise(read: JobFile) -> None:
+def _advise(read: LoadedJobSpec) -> None:
     """Point out settings that are valid but usually mistakes."""
     spec, given = read.spec, read.spec["command"]
-    command = command_line.words(given) if isinstance(given, str) else given
+    command = command_line.split_command(given) if isinstance(given, str) else given
     if tuple(command[:-1]) == command_line.SHELL and not spec.get("sweep"):  # its variables need no shell
-        show.remark("command: has shell syntax, so bash runs it, and each restart repeats the script's imports. A plain command is faster")
-    if names := exposed(spec.get("env", {})):
-        show.remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
-    if find_tool(command) and base_of(spec.get("framework", "plain")) != "pytorch":
-        show.remark("command: starts its own ranks. With `framework: pytorch`, KeepStep takes their number from it and restarts faster")
+        show.print_remark(
+            "command: has shell syntax, so bash runs it, and each restart repeats the script's imports. A plain command is faster"
+        )
+    if names := find_secrets(spec.get("env", {})):
+        show.print_remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
+    if find_tool(command) and base_framework(spec.get("framework", "plain")) != "pytorch":
+        show.print_remark(
+            "command: starts its own ranks. With `framework: pytorch`, KeepStep takes their number from it and restarts faster"
+        )
     if read.skips_folder:
-        show.remark("the job gets no files, because its command names no script in its folder. To upload that, add `working_dir: .`")
+        show.print_remark("the job gets no files, because its command names no script in its folder. To upload that, add `working_dir: .`")
     if len(command) == 1 and len(words := command[0].split()) > 1:
         import yaml
 
         as_list = yaml.safe_dump(words, default_flow_style=True, width=10**6, allow_unicode=True).strip()
-        show.remark(f"command: names one program, {command[0]!r}, with spaces in its name; to pass arguments, write `{as_list}`")
+        show.print_remark(f"command: names one program, {command[0]!r}, with spaces in its name; to pass arguments, write `{as_list}`")
 
 
-def _upload(found: Survey | None, as_json: bool) -> dict[str, Any]:
+def _report_upload(found: FolderSurvey | None, as_json: bool) -> dict[str, Any]:
     """Return what is uploaded and what is left out as a field for JSON. Without ``as_json``, print it too."""
     if found is None:
         return {}
     summary = found.summary()
     if not as_json:
-        show.upload(summary)
+        show.print_upload_summary(summary)
     return {"upload": summary}
 
 
 def _print_and_follow(client: Client, job: Job, upload: dict[str, Any], detach: bool, wait_for: bool, as_json: bool) -> None:
     if as_json:
-        show.as_json(job | upload)
+        show.print_json(job | upload)
     else:
         print(job["id"], flush=True)
         for warning in job["warnings"]:
-            show.remark(f"warning: {warning['message']}")
+            show.print_remark(f"warning: {warning['message']}")
     if job["reason"] == "WaitingForNodes":
-        show.remark(
+        show.print_remark(
             f"the cluster cannot run this job: it {job['message']}. It waits until suitable nodes join. "
             f"To change `resources`, run `keepstep cancel {job['id']}` and submit it again"
         )
     if wait_for:
         _wait(client, job, None, as_json, quiet=True)
     elif not detach and job.get("members"):
-        raise typer.Exit(show.EXIT_CODES[reports.follow_set(client, job, as_json)["state"]])
+        raise typer.Exit(show.EXIT_CODES[reports.follow_experiment(client, job, as_json)["state"]])
     elif not detach:
-        raise typer.Exit(show.EXIT_CODES[follow(client, job, as_json=as_json)])
+        raise typer.Exit(show.EXIT_CODES[follow_logs(client, job, as_json=as_json)])
 
 
 def plan(
     file: FileArgument = None,
     file_option: FileOption = None,
-    settings: Settings = None,
+    settings: SetOption = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -227,14 +246,21 @@ def plan(
     answer = connect(state_dir).plan(read)
     _show_choices(answer, as_json, read.guessed)
     show_plan_warnings(answer, read)
-    upload = _upload(read.upload, as_json)
+    upload = _report_upload(read.upload, as_json)
     if as_json:
-        show.as_json(answer | upload)
+        show.print_json(answer | upload)
     else:
         origin = answer["origin"]
-        show.facts([("fits now", "yes" if answer["fits"] else "no"), ("reason", answer["reason"]), ("message", answer["message"]),
-                    ("nodes", [node["name"] for node in answer["nodes"]]), ("starts from", origin and f"step {origin['step']:,}"),
-                    ("estimated start", show.when(answer["estimated_start_at"]))])  # fmt: skip
+        show.print_facts(
+            [
+                ("fits now", "yes" if answer["fits"] else "no"),
+                ("reason", answer["reason"]),
+                ("message", answer["message"]),
+                ("nodes", [node["name"] for node in answer["nodes"]]),
+                ("starts from", origin and f"step {origin['step']:,}"),
+                ("estimated start", show.format_time(answer["estimated_start_at"])),
+            ]
+        )
 
 
 def ls(
@@ -253,13 +279,22 @@ def ls(
     """
     jobs = connect(state_dir).list(cast("JobState | None", state and state.upper()), label or (), limit, project, member_of, user)
     if as_json:
-        show.items_as_json(jobs)
+        show.print_json_items(jobs)
         return
     rows = [
-        [j["id"], j["name"], j["state"], j["reason"], _step(j), speed(j["steps_per_second"]), j["restarts"], show.age(j["created_at"]),
-         _eta(j)]
+        [
+            j["id"],
+            j["name"],
+            j["state"],
+            j["reason"],
+            _format_step(j),
+            format_speed(j["steps_per_second"]),
+            j["restarts"],
+            show.format_age(j["created_at"]),
+            _format_eta(j),
+        ]
         for j in jobs
-    ]  # fmt: skip
+    ]
     names_repeat = len({job["name"] for job in jobs}) < len(jobs)
     first: tuple[str, ...] = ("ID", "SPEED", "STEP", "ETA") if names_repeat else ("SPEED", "STEP", "ETA", "ID")
     columns = ["ID", "NAME", "STATE", "REASON", "STEP", "SPEED", "RESTARTS", "AGE", "ETA"]
@@ -270,10 +305,10 @@ def ls(
             columns.append(column)
             rows = [[*row, name] for row, name in zip(rows, names, strict=True)]
             first = (*first, column)
-    show.listing(columns, rows, (*first, "RESTARTS", "AGE", "REASON"))
+    show.print_listing(columns, rows, (*first, "RESTARTS", "AGE", "REASON"))
 
 
-def _step(job: Job) -> int | str | None:
+def _format_step(job: Job) -> int | str | None:
     """For a set, return how many members have ended."""
     if not (members := job.get("members")):  # an older server has no such field
         return job["step"]
@@ -281,11 +316,11 @@ def _step(job: Job) -> int | str | None:
     return f"{members['started'] - active}/{members['total']} jobs"
 
 
-def _eta(job: Job) -> str | None:
+def _format_eta(job: Job) -> str | None:
     start, end = job["estimated_start_at"], job["estimated_end_at"]
     if end and job.get("cost_stop"):  # an older server has no such field
-        return f"max_cost in {show.until(end)}"
-    return f"starts in {show.until(start)}" if start else show.until(end) if end else None
+        return f"max_cost in {show.format_time_until(end)}"
+    return f"starts in {show.format_time_until(start)}" if start else show.format_time_until(end) if end else None
 
 
 def get(
@@ -305,16 +340,16 @@ def get(
     client = connect(state_dir)
     found = client.get(job)
     if as_json:
-        show.as_json(found)
+        show.print_json(found)
     else:
-        show.facts(job_facts(found, client.ranks(found["id"]), client.ledger(found["id"])))
+        show.print_facts(list_job_facts(found, client.ranks(found["id"]), client.ledger(found["id"])))
 
 
 def cancel(
     job: JobRef,
     grace: Annotated[float | None, typer.Option(min=0, max=3600, help="Seconds between SIGTERM and SIGKILL. Default: the spec's.")] = None,
     force: Annotated[bool, typer.Option("--force", help="Send SIGKILL at once, and write no final checkpoint.")] = False,
-    reason: Reason = "",
+    reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -325,12 +360,12 @@ def cancel(
     _report(connect(state_dir, reason).cancel(job, grace, force), "cancel requested; the job is still", "CANCELLED", as_json)
 
 
-def suspend(job: JobRef, reason: Reason = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def suspend(job: JobRef, reason: ReasonOption = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Save a job's state and free its nodes until you resume it. `keepstep ls` shows SUSPENDED when the job has stopped."""
     _report(connect(state_dir, reason).suspend(job), "suspend requested; the job is", "SUSPENDED", as_json)
 
 
-def resume(job: JobRef, reason: Reason = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def resume(job: JobRef, reason: ReasonOption = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Put a suspended job back into the queue. It continues from its newest checkpoint.
 
     A job that waits for a fault to end tries again at once.
@@ -352,7 +387,7 @@ def set_job(
     preemptible: Annotated[
         bool, typer.Option("--preemptible", help="Let KeepStep stop the job for others, so that it may borrow GPUs. You cannot undo this.")
     ] = False,
-    reason: Reason = "",
+    reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -360,9 +395,9 @@ def set_job(
 
     This works for a sweep too. If the old cost limit has suspended it, it resumes.
     """
-    from keepstep.cli.spec_overrides import read
+    from keepstep.cli.spec_overrides import parse_changes
 
-    fields = read(settings or ())
+    fields = parse_changes(settings or ())
     if max_cost is None and not preemptible and not fields:
         raise BadInput("nothing to change; add FIELD=VALUE, `--max-cost AMOUNT` or `--preemptible`")
     client = connect(state_dir, reason)
@@ -373,7 +408,7 @@ def set_job(
     if any(name.startswith("secrets.") for name in fields):
         done.append("the ranks get new secrets at their next start")
     if max_cost is not None:
-        changed = client.set_max_cost(job, amount(max_cost))
+        changed = client.set_max_cost(job, parse_max_cost(max_cost))
         done.append(f"max_cost is {max_cost}")
     if preemptible:
         changed = client.make_preemptible(job)
@@ -384,25 +419,25 @@ def set_job(
 def _report(found: Job, done: str, already: str | None, as_json: bool) -> None:
     """Print the result of a request. In the state ``already`` there was nothing to do, and the job's message says why."""
     if as_json:
-        show.as_json(found)
+        show.print_json(found)
     elif found["state"] == already:
-        show.line(f"{found['id']} {found['state']}: {show.format_message(found)}")
+        show.print_line(f"{found['id']} {found['state']}: {show.format_message(found)}")
     else:
-        show.line(f"{found['id']}: {done} {found['state']}")
+        show.print_line(f"{found['id']}: {done} {found['state']}")
 
 
 def delete(
     job: Annotated[str, typer.Argument(metavar="JOB_ID", help="Job id. A name is not accepted.")],
-    reason: Reason = "",
+    reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Delete an ended job with its checkpoints, logs and history. You cannot undo this."""
     connect(state_dir, reason).delete(job)
     if as_json:
-        show.as_json({"deleted": job})
+        show.print_json({"deleted": job})
     else:
-        show.line(f"deleted {job}")
+        show.print_line(f"deleted {job}")
 
 
 def wait(
@@ -422,19 +457,19 @@ def wait(
 def _wait(client: Client, job: str | Job, timeout: float | None, as_json: bool, quiet: bool) -> None:
     found = client.wait(job, timeout, _remark_suspended)
     if as_json:
-        show.as_json(found)
+        show.print_json(found)
     elif not quiet or found["state"] != "SUCCEEDED" or found["warnings"]:
-        show.line(f"{found['id']} {found['state']}: {show.format_message(found)}")
+        show.print_line(f"{found['id']} {found['state']}: {show.format_message(found)}")
         sys.stdout.flush()  # keeps the order if both streams go to one file
-        show.closing_remarks(found)
+        show.print_closing_remarks(found)
     raise typer.Exit(show.EXIT_CODES[found["state"]])
 
 
 def _remark_suspended(job: Job) -> None:
     if job["state"] == "SUSPENDED" and job["reason"] != "Suspended":
-        show.remark(f"{job['id']} is {show.format_message(job)}; still waiting")
+        show.print_remark(f"{job['id']} is {show.format_message(job)}; still waiting")
     elif job["state"] == "SUSPENDED":
-        show.remark(f"{job['id']} is suspended; still waiting. Continue it with `keepstep resume`, or end it with `keepstep cancel`")
+        show.print_remark(f"{job['id']} is suspended; still waiting. Continue it with `keepstep resume`, or end it with `keepstep cancel`")
 
 
 def drill(
@@ -447,6 +482,6 @@ def drill(
     """Inject a real fault into a running job. Use this to test that it recovers."""
     done = connect(state_dir).drill(job, fault, rank)
     if as_json:
-        show.as_json(done)
+        show.print_json(done)
     else:
-        show.line(done["message"])
+        show.print_line(done["message"])

@@ -21,19 +21,19 @@ from keepstep.cli.output import show
 from keepstep.client.errors import ClientError
 
 if TYPE_CHECKING:
-    from keepstep.client.execs import Exec
+    from keepstep.client.execs import ExecHandle
 
 
 def stacks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Show what every rank does now, as Python stacks. Ranks with equal stacks appear together. The job does not pause."""
     found = connect(state_dir).stacks(job)
     if as_json:
-        show.items_as_json(found)
+        show.print_json_items(found)
     else:
-        print("\n\n".join(f"{_ranks(stack['ranks'])}\n{stack['text']}" for stack in found))
+        print("\n\n".join(f"{_format_ranks(stack['ranks'])}\n{stack['text']}" for stack in found))
 
 
-def _ranks(numbers: list[int]) -> str:
+def _format_ranks(numbers: list[int]) -> str:
     """Return "ranks 0-2, 5"."""
     runs = [[number for _, number in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0])]
     return f"rank{'s' * (len(numbers) > 1)} " + ", ".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)
@@ -54,14 +54,14 @@ def exec_command(
     kills it. When it ends or you leave, KeepStep kills all that it has started. The exit code is the command's, or 2 if KeepStep has an
     error.
     """
-    terminal = _window() if find_spec("termios") and os.isatty(0) and sys.stdout.isatty() and not as_json else None
+    terminal = _window_size() if find_spec("termios") and os.isatty(0) and sys.stdout.isatty() and not as_json else None
     if terminal and re.fullmatch(r"[A-Za-z0-9.+_-]{1,100}", os.environ.get("TERM", "")):
         terminal["term"] = os.environ["TERM"]
-    with connect(state_dir).exec(job, command or (), rank, terminal) as running, _attached(running, terminal is not None):
+    with connect(state_dir).exec(job, command or (), rank, terminal) as running, _attach_terminal(running, terminal is not None):
         threading.Thread(target=_send_input, args=(running,), daemon=True).start()
         for piece in running.output():
             if as_json:
-                show.as_json(piece)
+                show.print_json(piece)
             else:
                 sys.stdout.buffer.write(b64decode(piece["stdout"]))
                 sys.stderr.buffer.write(b64decode(piece["stderr"]))
@@ -70,12 +70,12 @@ def exec_command(
     raise typer.Exit(piece["exit_code"] or 0)
 
 
-def _window() -> dict[str, Any]:
+def _window_size() -> dict[str, Any]:
     columns, rows = os.get_terminal_size(0)
     return {"rows": rows, "columns": columns}
 
 
-def _send_input(running: Exec) -> None:
+def _send_input(running: ExecHandle) -> None:
     with suppress(ClientError):  # the reader of the output reports it
         with suppress(OSError):
             while data := os.read(0, 1 << 16):
@@ -84,7 +84,7 @@ def _send_input(running: Exec) -> None:
 
 
 @contextmanager
-def _attached(running: Exec, has_terminal: bool) -> Iterator[None]:
+def _attach_terminal(running: ExecHandle, has_terminal: bool) -> Iterator[None]:
     """Pass keys, signals and the size of the window to the command."""
 
     def interrupt(*_: object) -> None:
@@ -100,7 +100,7 @@ def _attached(running: Exec, has_terminal: bool) -> Iterator[None]:
             import termios
             import tty
 
-            handlers[signal.SIGWINCH] = lambda *_: running.resize(**_window())
+            handlers[signal.SIGWINCH] = lambda *_: running.resize(**_window_size())
             undo.callback(termios.tcsetattr, 0, termios.TCSADRAIN, termios.tcgetattr(0))
             tty.setraw(0, termios.TCSADRAIN)  # keeps what you have typed ahead
         for number, handler in handlers.items():

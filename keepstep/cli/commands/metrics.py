@@ -51,14 +51,14 @@ def metrics(
         else:
             _print_csv(values)
     elif as_json:
-        show.items_as_json(client.metrics(job_id, names, from_step, points))
+        show.print_json_items(client.metrics(job_id, names, from_step, points))
     else:
         _print_table(client, job_id, client.metrics(job_id, names, from_step, TREND_POINTS if points is None else points))
 
 
 def _print_table(client: Client, job_id: str, found: Sequence[Metric]) -> None:
     if not found:
-        show.remark("No metrics found. A script reports them with run.step(loss=...).")
+        show.print_remark("No metrics found. A script reports them with run.step(loss=...).")
         return
     last = {  # the last point of a curve may be a mean, so ask for its step alone
         (metric["name"], step): metric["points"][0][2]
@@ -70,11 +70,11 @@ def _print_table(client: Client, job_id: str, found: Sequence[Metric]) -> None:
         steps, _, means, lows, highs = zip(*metric["points"], strict=True)
         finite = [value for value in lows + highs if value is not None]
         figures = last.get((metric["name"], steps[-1]), means[-1]), min(finite, default=None), max(finite, default=None)
-        rows.append([show.one_line(metric["name"]), steps[-1], *(f"{_number(value):.6g}" for value in figures), _trend(means)])
-    show.table(["METRIC", "STEP", "LAST", "MIN", "MAX", "TREND"], rows, cut=["METRIC"])
+        rows.append([show.escape_line(metric["name"]), steps[-1], *(f"{_number(value):.6g}" for value in figures), _draw_sparkline(means)])
+    show.print_table(["METRIC", "STEP", "LAST", "MIN", "MAX", "TREND"], rows, cut=["METRIC"])
 
 
-def _trend(values: Sequence[float | None]) -> str:
+def _draw_sparkline(values: Sequence[float | None]) -> str:
     finite = [value for value in values if value is not None] or [0.0]
     low, span = min(finite), max(finite) - min(finite) or 1.0
     return "".join("!" if value is None else BARS[round((value - low) / span * (len(BARS) - 1))] for value in values)
@@ -82,7 +82,7 @@ def _trend(values: Sequence[float | None]) -> str:
 
 def _print_csv(found: Iterable[Metric]) -> None:
     rows = ([metric["name"], step, at, *map(_number, values)] for metric in found for step, at, *values in metric["points"])
-    show.as_csv(["name", "step", "time", "value", "min", "max"], rows)
+    show.print_csv(["name", "step", "time", "value", "min", "max"], rows)
 
 
 def _export(found: Iterable[Metric], folder: Path, as_json: bool) -> None:
@@ -97,9 +97,9 @@ def _export(found: Iterable[Metric], folder: Path, as_json: bool) -> None:
     for file in earlier:
         file.unlink()
     if as_json:
-        show.as_json({"folder": str(folder), "values": count})
+        show.print_json({"folder": str(folder), "values": count})
     else:
-        show.remark(f"Wrote {count} values to {folder}. To see them, run: tensorboard --logdir {folder.parent}")
+        show.print_remark(f"Wrote {count} values to {folder}. To see them, run: tensorboard --logdir {folder.parent}")
 
 
 def _write_events(found: Iterable[Metric], folder: Path) -> int:

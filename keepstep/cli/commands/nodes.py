@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from keepstep.schemas import Alarm, Check, Condition, Invitation, Node
 
 node = typer.Typer(help="See how the nodes are, and take them out or back.", no_args_is_help=True, rich_markup_mode=None)
-NodeRef = Annotated[str, typer.Argument(metavar="NODE", help="Node name or id.")]
-Why = Annotated[str, typer.Option("-r", "--reason", help="Why you do this. It goes into the history, with your name.")]
-Detach = Annotated[bool, typer.Option("-d", "--detach", help="Return at once instead of waiting.")]
+NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Node name or id.")]
+NodeReasonOption = Annotated[str, typer.Option("-r", "--reason", help="Why you do this. It goes into the history, with your name.")]
+NoWaitOption = Annotated[bool, typer.Option("-d", "--detach", help="Return at once instead of waiting.")]
 EXPLAINED = 10  # nodes below a list
 HISTORY = 20  # events
 
@@ -33,14 +33,14 @@ def nodes(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     client = connect(state_dir)
     items = client.nodes()
     if as_json:
-        show.items_as_json(items)
+        show.print_json_items(items)
         return
-    extra = {"GPU TYPE": [n.get("gpu_type") for n in items], "LABELS": [_labels(n) for n in items]}
+    extra = {"GPU TYPE": [n.get("gpu_type") for n in items], "LABELS": [_format_labels(n) for n in items]}
     if len({n["name"] for n in items}) < len(items):  # a machine has several workers
         extra = {"ADDRESS": [n["address"] for n in items], **extra}
     extra = {name: cells for name, cells in extra.items() if any(cells)}
-    rows = [[n["name"], n["status"], show.age(n["since"]), len(n["jobs"]), *_free(n)] for n in items]
-    show.table(
+    rows = [[n["name"], n["status"], show.format_age(n["since"]), len(n["jobs"]), *_format_free_capacity(n)] for n in items]
+    show.print_table(
         ["NAME", "STATUS", "FOR", "JOBS", "FREE CPUS", "FREE GPUS", "FREE GiB", *extra],
         [[*row, *cells] for row, *cells in zip(rows, *extra.values(), strict=True)],
         cut=extra.keys() & {"LABELS"},
@@ -50,8 +50,8 @@ def nodes(as_json: AsJson = False, state_dir: StateDir = None) -> None:
         print()
         _explain(found)
     if len(sick) > EXPLAINED:
-        show.line(f"\n{len(sick) - EXPLAINED} more nodes are not healthy. `keepstep node get NODE` explains each.")
-    warn(items, client.cluster()["alarms"])
+        show.print_line(f"\n{len(sick) - EXPLAINED} more nodes are not healthy. `keepstep node get NODE` explains each.")
+    print_cluster_warnings(items, client.cluster()["alarms"])
 
 
 @node.command()
@@ -64,74 +64,76 @@ def add(
 
     Run it on any number of machines. Keep it secret: a machine that joins can run programs on all others.
     """
-    invitation = connect(state_dir).invite_nodes(_seconds(expires_in, "--expires-in"))
+    invitation = connect(state_dir).invite_nodes(_parse_seconds(expires_in, "--expires-in"))
     if as_json:
-        show.as_json(invitation)
+        show.print_json(invitation)
     else:
         show_invitation(invitation)
 
 
 def show_invitation(invitation: Invitation) -> None:
     sys.stdout.flush()  # in a shared log, the remark must come right before its line
-    show.remark(f"To add a machine, run this line there before {show.when(invitation['expires_at'])}. Keep it secret.")
+    show.print_remark(f"To add a machine, run this line there before {show.format_time(invitation['expires_at'])}. Keep it secret.")
     print(invitation["command"])  # not wrapped, so that it can be copied
 
 
 @node.command()
-def get(name: NodeRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def get(name: NodeArgument, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Show a node's health, last check and history."""
     client = connect(state_dir)
     found = client.node(name)
-    _answer(found, as_json)
+    _print_node(found, as_json)
     if as_json:
         return
     print()
-    free = "{} CPUs, {} GPUs, {} GiB".format(*_free(found)) if found["cpus"] else "nothing: it is not a worker"
-    show.facts([
-        ("address", f"{found['address']}, Ray id {found['id'][:12]}{', head' if found['head'] else ''}"),
-        ("free", free),
-        *((name, value) for name, value in (("GPU type", found.get("gpu_type")), ("labels", _labels(found))) if value),
-        ("jobs", found["jobs"]),
-        ("warm", _warm(found)),
-        *(("cordon", f"by {c['owner']} since {show.when(c['at'])}") for c in found["cordons"]),
-        *(("goes away", show.when(c["deadline"])) for c in found["cordons"] if c["deadline"]),
-        *(fact for condition in found["conditions"] for fact in _condition(condition)),
-        *(("not checked", text) for text in found.get("unavailable_checks", ())),
-        ("last check", _check(found["last_check"])),
-    ])  # fmt: skip
+    free = "{} CPUs, {} GPUs, {} GiB".format(*_format_free_capacity(found)) if found["cpus"] else "nothing: it is not a worker"
+    show.print_facts(
+        [
+            ("address", f"{found['address']}, Ray id {found['id'][:12]}{', head' if found['head'] else ''}"),
+            ("free", free),
+            *((name, value) for name, value in (("GPU type", found.get("gpu_type")), ("labels", _format_labels(found))) if value),
+            ("jobs", found["jobs"]),
+            ("warm", _format_warm_launchers(found)),
+            *(("cordon", f"by {c['owner']} since {show.format_time(c['at'])}") for c in found["cordons"]),
+            *(("goes away", show.format_time(c["deadline"])) for c in found["cordons"] if c["deadline"]),
+            *(fact for condition in found["conditions"] for fact in _describe_condition(condition)),
+            *(("not checked", text) for text in found.get("unavailable_checks", ())),
+            ("last check", _describe_check(found["last_check"])),
+        ]
+    )
     if found["history"]:
         print()
         events = found["history"][-HISTORY:]
-        show.table(["AT", "BY", "EVENT"], [[show.when(e["at"]), e["actor"], f"{e['reason']}: {e['message']}"] for e in events])
-    warn([found], client.cluster()["alarms"])
+        show.print_table(["AT", "BY", "EVENT"], [[show.format_time(e["at"]), e["actor"], f"{e['reason']}: {e['message']}"] for e in events])
+    print_cluster_warnings([found], client.cluster()["alarms"])
 
 
 @node.command()
-def cordon(name: NodeRef, reason: Why, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def cordon(name: NodeArgument, reason: NodeReasonOption, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Keep new jobs off a node. Running jobs stay."""
-    _answer(connect(state_dir).cordon(name, reason), as_json)
+    _print_node(connect(state_dir).cordon(name, reason), as_json)
 
 
 @node.command()
 def uncordon(
-    name: NodeRef,
-    reason: Why,
+    name: NodeArgument,
+    reason: NodeReasonOption,
     force: Annotated[bool, typer.Option("--force", help="Use the node although it has a fault.")] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Let a node take jobs again."""
-    _answer(connect(state_dir).uncordon(name, reason, force), as_json)
+    _print_node(connect(state_dir).uncordon(name, reason, force), as_json)
 
 
 @node.command()
 def drain(
-    name: NodeRef,
-    reason: Why,
+    name: NodeArgument,
+    reason: NodeReasonOption,
     deadline: Annotated[
         str | None, typer.Option(metavar="TIME", help="When the machine goes away, such as 120, 30s, 2m or 1h from now.")
     ] = None,
-    detach: Detach = False,
+    detach: NoWaitOption = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -142,25 +144,27 @@ def drain(
     With --deadline, a job that cannot move in time saves its state and returns to the queue.
     """
     client = connect(state_dir)
-    found = client.drain(name, reason, None if deadline is None else _seconds(deadline, "--deadline"))
+    found = client.drain(name, reason, None if deadline is None else _parse_seconds(deadline, "--deadline"))
     if not detach:
         what = "its jobs to move. Each keeps running here until another node is ready for it" + (
             ", or the deadline is near" if deadline else ""
         )
         found = _wait(client, found, lambda n: n["status"] == "draining", what, as_json)
-    _answer(found, as_json)
+    _print_node(found, as_json)
     if found["wish"] != "draining":
         raise typer.Exit(1)
 
 
-def _seconds(text: str, option: str) -> float:
+def _parse_seconds(text: str, option: str) -> float:
     if (match := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?(s|m|min|h|)", text)) is None:
         raise BadInput(f"{option}: {text!r} is not a time from now; use seconds, or a number with s, m or h, such as 2m")
     return float(match[1]) * {"m": 60, "min": 60, "h": 3600}.get(match[2], 1)
 
 
 @node.command()
-def check(name: NodeRef, reason: Why, detach: Detach = False, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def check(
+    name: NodeArgument, reason: NodeReasonOption, detach: NoWaitOption = False, as_json: AsJson = False, state_dir: StateDir = None
+) -> None:
     """Test a node now.
 
     A cordoned node without jobs is checked under load. If it passes, KeepStep lifts its own cordon. Other nodes get a quick check that does
@@ -173,17 +177,17 @@ def check(name: NodeRef, reason: Why, detach: Detach = False, as_json: AsJson = 
         found = _wait(client, found, lambda n: n["pending_check"] is not None, f"the {found['pending_check']} check", as_json)
     result = found["last_check"] if found["last_check"] != before else None
     if result is not None and not as_json:
-        show.table(["CHECK", "RESULT", "DETAILS"], [[r["name"], r["status"], r["message"]] for r in result["results"]])
+        show.print_table(["CHECK", "RESULT", "DETAILS"], [[r["name"], r["status"], r["message"]] for r in result["results"]])
         print()
-    _answer(found, as_json)
+    _print_node(found, as_json)
     if not detach and (result is None or result["status"] != "passed"):
         raise typer.Exit(1)
 
 
 @node.command()
 def clear(
-    name: NodeRef,
-    reason: Why,
+    name: NodeArgument,
+    reason: NodeReasonOption,
     condition: Annotated[str | None, typer.Option(metavar="TYPE", help="Clear only conditions of this type. Default: all.")] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -192,30 +196,30 @@ def clear(
 
     If KeepStep cordoned the node, it then checks the node under load and takes it back. A lost node disappears from the list.
     """
-    _answer(connect(state_dir).clear_node(name, reason, condition), as_json)
+    _print_node(connect(state_dir).clear_node(name, reason, condition), as_json)
 
 
 @node.command()
-def reset_breaker(reason: Why, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def reset_breaker(reason: NodeReasonOption, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Let KeepStep cordon nodes again after an alarm."""
     cluster = connect(state_dir).reset_breaker(reason)
     if as_json:
-        show.as_json(cluster)
+        show.print_json(cluster)
     else:
-        show.line("KeepStep cordons sick nodes again.")
+        show.print_line("KeepStep cordons sick nodes again.")
 
 
-def warn(items: Sequence[Node], alarms: Sequence[Alarm]) -> None:
+def print_cluster_warnings(items: Sequence[Node], alarms: Sequence[Alarm]) -> None:
     """Print the problems of the whole cluster."""
     for alarm in alarms:
-        show.line(f"\nALARM since {show.when(alarm['since'])}: {alarm['message']}")
+        show.print_line(f"\nALARM since {show.format_time(alarm['since'])}: {alarm['message']}")
     if any(found["stale"] for found in items):
-        show.line("\nThe server cannot reach Ray, so this is the last state that was saved.")
+        show.print_line("\nThe server cannot reach Ray, so this is the last state that was saved.")
 
 
 def _wait(client: Client, found: Node, lasts: Callable[[Node], bool], what: str, quiet: bool) -> Node:
     if lasts(found) and not quiet:
-        show.remark(f"{found['name']}: waiting for {what}. Ctrl-C only stops waiting")
+        show.print_remark(f"{found['name']}: waiting for {what}. Ctrl-C only stops waiting")
     while lasts(found):
         time.sleep(POLL_S)
         with suppress(ServerDown):  # the request is saved, so the next server continues it
@@ -223,22 +227,22 @@ def _wait(client: Client, found: Node, lasts: Callable[[Node], bool], what: str,
     return found
 
 
-def _answer(found: Node, as_json: bool) -> None:
+def _print_node(found: Node, as_json: bool) -> None:
     if as_json:
-        show.as_json(found)
+        show.print_json(found)
     else:
         _explain(found)
 
 
 def _explain(found: Node) -> None:
     if found["status"] == "healthy":
-        show.line(" ".join(filter(None, (f"{found['name']} is healthy.", found["why"], found["next_step"]))))
+        show.print_line(" ".join(filter(None, (f"{found['name']} is healthy.", found["why"], found["next_step"]))))
         return
-    show.line(f"{found['name']}: {found['status']} since {show.when(found['since'])} ({show.age(found['since'])} ago)")
-    show.facts([("  why", found["why"]), ("  next", found["next_step"]), ("  to do", found["remedy"] or "Nothing.")])
+    show.print_line(f"{found['name']}: {found['status']} since {show.format_time(found['since'])} ({show.format_age(found['since'])} ago)")
+    show.print_facts([("  why", found["why"]), ("  next", found["next_step"]), ("  to do", found["remedy"] or "Nothing.")])
 
 
-def _free(found: Node) -> list[str | None]:
+def _format_free_capacity(found: Node) -> list[str | None]:
     """Return the cores, GPUs and GiB that a new job could get, each out of the node's total."""
     if not found["cpus"]:
         return [None] * 3
@@ -252,13 +256,13 @@ def _free(found: Node) -> list[str | None]:
     return [cpus, f"{gpus} ({faulty} faulty)" if faulty else gpus, memory]
 
 
-def _labels(found: Node) -> str | None:
+def _format_labels(found: Node) -> str | None:
     """Return the labels other than the GPU type."""
     pairs = sorted(found["labels"].items())
     return " ".join(f"{name}={value}" for name, value in pairs if name not in ("gpu_type", "ray.io/accelerator-type")) or None
 
 
-def _warm(found: Node) -> str:
+def _format_warm_launchers(found: Node) -> str:
     launchers = found["usage"]["warm_launchers"] if found["usage"] else []
     shown = []
     for one in launchers:
@@ -267,13 +271,13 @@ def _warm(found: Node) -> str:
     return ", ".join(shown)
 
 
-def _condition(c: Condition) -> list[tuple[str, Any]]:
+def _describe_condition(c: Condition) -> list[tuple[str, Any]]:
     evidence = [("  evidence", c["evidence"])] if c["evidence"] else []
-    return [("condition", f"{c['type']} ({c['severity']}) since {show.when(c['since'])}\n{c['message']}"), *evidence]
+    return [("condition", f"{c['type']} ({c['severity']}) since {show.format_time(c['since'])}\n{c['message']}"), *evidence]
 
 
-def _check(last: Check | None) -> str | None:
+def _describe_check(last: Check | None) -> str | None:
     if last is None:
         return None
     problems = [f"{r['name']}: {r['message']}" for r in last["results"] if r["status"] in ("failed", "unknown")]
-    return "\n".join([f"{last['status']} at {show.when(last['at'])} ({last['level']})", *problems])
+    return "\n".join([f"{last['status']} at {show.format_time(last['at'])} ({last['level']})", *problems])

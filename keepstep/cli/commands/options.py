@@ -22,8 +22,8 @@ StateDir = Annotated[
 JobRef = Annotated[str, typer.Argument(metavar="JOB", help="Job id or name. If the name starts with a dash, put `--` before it.")]
 FileArgument = Annotated[Path | None, typer.Argument(metavar="FILE", help="Job spec in YAML or JSON. `-` reads standard input.")]
 FileOption = Annotated[Path | None, typer.Option("-f", "--file", help="The same as FILE.")]
-Reason = Annotated[str, typer.Option("-r", "--reason", help="Why you do this, for the audit log.", show_default=False)]
-Rank = Annotated[int | None, typer.Option(help="Show only this rank.")]
+ReasonOption = Annotated[str, typer.Option("-r", "--reason", help="Why you do this, for the audit log.", show_default=False)]
+RankOption = Annotated[int | None, typer.Option(help="Show only this rank.")]
 
 
 def connect(state_dir: Path | None, reason: str = "") -> Client:
@@ -31,7 +31,9 @@ def connect(state_dir: Path | None, reason: str = "") -> Client:
     client = Client(state_dir=state_dir, reason=reason)
     url = urlsplit(client.address)
     if sys.stderr.isatty() and url.scheme == "http" and url.hostname not in LOOPBACK:
-        show.remark(f"warning: your token is sent to {client.address} unencrypted. Anyone who reads it can run programs there; use https")
+        show.print_remark(
+            f"warning: your token is sent to {client.address} unencrypted. Anyone who reads it can run programs there; use https"
+        )
     return client
 
 
@@ -45,7 +47,7 @@ def choose_file(argument: Path | None, option: Path | None) -> Path:
     return file
 
 
-def amount(text: str) -> float | None:
+def parse_max_cost(text: str) -> float | None:
     """Parse the value of --max-cost. Raises BadInput."""
     if text != "none" and not re.fullmatch(r"\d{1,13}(\.\d{1,12})?", text):
         raise BadInput(f"--max-cost: {text!r} is not an amount; use a number such as 500 or 12.50, or none")

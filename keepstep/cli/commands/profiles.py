@@ -36,16 +36,16 @@ def profile(
     job = client.get(job)["id"]
     if download is None:
         download = client.profile(job, rank)["id"]
-        show.remark(f"Profile {download}: waiting for five steps of rank {rank}")
+        show.print_remark(f"Profile {download}: waiting for five steps of rank {rank}")
     found = client.wait_for_profile(job, download)
     file = client.download_profile(job, download, output) if found["state"] == "READY" else None
     if as_json:
-        show.as_json({**found, "saved_as": file and str(file)})
+        show.print_json({**found, "saved_as": file and str(file)})
     elif file:
         viewer = "https://ui.perfetto.dev" if str(found["file"]).endswith(".json.gz") else "XProf"
-        show.line(f"Saved {file} ({format_bytes(file.stat().st_size)}). Open it in {viewer}")
+        show.print_line(f"Saved {file} ({format_bytes(file.stat().st_size)}). Open it in {viewer}")
     else:
-        show.remark(f"No trace: {found['problem']}")
+        show.print_remark(f"No trace: {found['problem']}")
     if file is None:
         raise typer.Exit(1)
 
@@ -53,9 +53,9 @@ def profile(
 def _list(client: Client, job: str, as_json: bool) -> None:
     items = client.profiles(job)
     if as_json:
-        show.items_as_json(items)
+        show.print_json_items(items)
         return
-    show.table(
+    show.print_table(
         ["ID", "RANK", "STATE", "STEPS", "SIZE", "PROBLEM"],
         [[p["id"], p["rank"], p["state"], p["steps"], p["bytes"] and format_bytes(p["bytes"]), p["problem"]] for p in items],
     )

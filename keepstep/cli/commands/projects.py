@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keepstep.cli.commands.options import AsJson, Reason, StateDir, amount, connect
+from keepstep.cli.commands.options import AsJson, ReasonOption, StateDir, connect, parse_max_cost
 from keepstep.cli.output import show
 from keepstep.client.errors import BadInput
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
     from keepstep.schemas import Project
 
 project = typer.Typer(help="Share the GPUs between projects.", no_args_is_help=True, rich_markup_mode=None)
-Name = Annotated[str, typer.Argument(help="The project's name.")]
+ProjectArgument = Annotated[str, typer.Argument(help="The project's name.")]
 NONE = "none"
 PREEMPTIONS = 5  # below the list
 
 
 @project.command("set")
 def set_project(
-    name: Name,
+    name: ProjectArgument,
     quota: Annotated[
         list[str] | None,
         typer.Option(
@@ -39,7 +39,7 @@ def set_project(
     max_cost: Annotated[
         str | None, typer.Option(metavar="AMOUNT", help="The most that its jobs may cost in a month, or none. Then they are suspended.")
     ] = None,
-    reason: Reason = "",
+    reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -47,23 +47,23 @@ def set_project(
     changes: dict[str, Any] = {} if weight is None else {"weight": weight}
     if quota:
         parts = (text.replace("=", ":").rpartition(":") for text in quota if text != NONE)
-        changes["quota"] = {kind or "any": _gpus("--quota", gpus) for kind, _, gpus in parts}
+        changes["quota"] = {kind or "any": _parse_gpu_count("--quota", gpus) for kind, _, gpus in parts}
     if limit is not None:
-        changes["limit"] = None if limit == NONE else _gpus("--limit", limit)
+        changes["limit"] = None if limit == NONE else _parse_gpu_count("--limit", limit)
     if path:
         changes["paths"] = [one for one in path if one != NONE]
     if unix_user is not None:
         changes["unix_user"] = None if unix_user == NONE else unix_user
     if max_cost is not None:
-        changes["max_cost"] = amount(max_cost)
+        changes["max_cost"] = parse_max_cost(max_cost)
     changed = connect(state_dir, reason).set_project(name, **changes)
     if as_json:
-        show.as_json(changed)
+        show.print_json(changed)
     else:
-        _table([changed])
+        _print_projects([changed])
 
 
-def _gpus(option: str, text: str) -> int:
+def _parse_gpu_count(option: str, text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 10):
         raise BadInput(f"{option}: {text!r} is not a number of GPUs; use a whole number such as 16, or none")
     return int(text)
@@ -74,35 +74,48 @@ def list_projects(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Show each project's quota, use and queue, and the latest preemptions."""
     client = connect(state_dir)
     if as_json:
-        show.items_as_json(client.projects())
+        show.print_json_items(client.projects())
         return
-    _table(client.projects())
+    _print_projects(client.projects())
     if latest := list(islice(client.preemptions(), PREEMPTIONS)):
         print()
-        show.table(["AT", "FOR", "PROJECT", "PREEMPTION"], [[show.when(p["at"]), p["job_id"], p["project"], p["message"]] for p in latest])
+        show.print_table(
+            ["AT", "FOR", "PROJECT", "PREEMPTION"], [[show.format_time(p["at"]), p["job_id"], p["project"], p["message"]] for p in latest]
+        )
 
 
 @project.command("remove")
-def remove_project(name: Name, reason: Reason = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def remove_project(name: ProjectArgument, reason: ReasonOption = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Remove a project that has neither jobs nor members. Only for admins."""
     connect(state_dir, reason).remove_project(name)
     if as_json:
-        show.as_json({"message": f"Project {name} is removed."})
+        show.print_json({"message": f"Project {name} is removed."})
     else:
-        show.line(f"Project {name} is removed.")
+        show.print_line(f"Project {name} is removed.")
 
 
-def _table(projects: Sequence[Project]) -> None:
+def _print_projects(projects: Sequence[Project]) -> None:
     rows = [
-        [p["name"], _by_type(p["quota"]), _by_type(p["used"]) or 0, p["borrowed"], p["limit"], p["weight"], p["running"], p["waiting"],
-         p["max_cost"] and f"{p['max_cost']:,.10g}", p["unix_user"] or p.get("uid"), ", ".join(p["paths"]) or None]
+        [
+            p["name"],
+            _format_gpus_by_type(p["quota"]),
+            _format_gpus_by_type(p["used"]) or 0,
+            p["borrowed"],
+            p["limit"],
+            p["weight"],
+            p["running"],
+            p["waiting"],
+            p["max_cost"] and f"{p['max_cost']:,.10g}",
+            p["unix_user"] or p.get("uid"),
+            ", ".join(p["paths"]) or None,
+        ]
         for p in projects
-    ]  # fmt: skip
+    ]
     columns = ["NAME", "QUOTA", "USED", "BORROWED", "LIMIT", "WEIGHT", "RUNNING", "WAITING", "MAX COST", "UNIX USER", "PATHS"]
-    show.table(columns, rows, cut=["PATHS"])
+    show.print_table(columns, rows, cut=["PATHS"])
     if warning := projects[0]["warning"]:
-        show.remark(f"warning: {warning}")
+        show.print_remark(f"warning: {warning}")
 
 
-def _by_type(gpus: dict[str, int]) -> str | None:
+def _format_gpus_by_type(gpus: dict[str, int]) -> str | None:
     return ", ".join(str(count) if gpus.keys() == {"any"} else f"{kind}:{count}" for kind, count in gpus.items()) or None

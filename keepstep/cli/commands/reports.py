@@ -18,7 +18,9 @@ from keepstep.common.formatting.units import format_amount
 if TYPE_CHECKING:
     from keepstep.schemas import Bar, Job, Report
 
-Html = Annotated[Path | None, typer.Option(metavar="FILE", help="Also write the report as one page with charts, which you can send on.")]
+HtmlOption = Annotated[
+    Path | None, typer.Option(metavar="FILE", help="Also write the report as one page with charts, which you can send on.")
+]
 QUIET_S = 10.0  # between lines of progress
 BAR_WIDTH = 24  # characters
 SHOWN = 20  # members, when a sweep ends
@@ -26,7 +28,7 @@ SHOWN = 20  # members, when a sweep ends
 
 def report(
     job: JobRef,
-    html: Html = None,
+    html: HtmlOption = None,
     limit: Annotated[int, typer.Option(min=1, help="Show at most this many members of a sweep.")] = 100,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -39,13 +41,13 @@ def report(
 def print_report(client: Client, found: Report, html: Path | None, as_json: bool) -> None:
     """In JSON, the fields of `data` are also at the top."""
     if as_json:
-        show.as_json({**found["data"], **found})
+        show.print_json({**found["data"], **found})
     else:
         for table in found["tables"]:
             if table["columns"][-1] == "next step":  # sentences are too long for columns
-                show.facts((name, f"{verdict}: {figure} {advice}") for name, verdict, figure, advice in table["rows"])
+                show.print_facts((name, f"{verdict}: {figure} {advice}") for name, verdict, figure, advice in table["rows"])
             else:
-                show.table([column.upper() if column.islower() else column for column in table["columns"]], table["rows"])
+                show.print_table([column.upper() if column.islower() else column for column in table["columns"]], table["rows"])
             print()
         _print_bars(found.get("bars", []))  # a server of release 0.2 sends none
         spent = (
@@ -53,10 +55,10 @@ def print_report(client: Client, found: Report, html: Path | None, as_json: bool
             if (cost := found["cost"])
             else []
         )
-        show.facts([(found["verdict"], found["message"]), *spent, *(("note", note) for note in found["notes"])])
+        show.print_facts([(found["verdict"], found["message"]), *spent, *(("note", note) for note in found["notes"])])
     if html is not None:
         try:
-            show.remark(f"wrote {client.download_report(found['job_id'], html)}")
+            show.print_remark(f"wrote {client.download_report(found['job_id'], html)}")
         except OSError as error:
             raise BadInput(
                 f"--html: {html} cannot be written ({error.strerror}); try `keepstep report {found['job_id']} --html FILE`"
@@ -66,17 +68,17 @@ def print_report(client: Client, found: Report, html: Path | None, as_json: bool
 def _print_bars(bars: list[Bar]) -> None:
     if bars:
         rows = [(bar["name"], "#" * max(1, round(BAR_WIDTH * bar["share"])), bar["total"]) for bar in bars]
-        show.table(["JOB", "FULL RUN", "TOTAL COST"], rows)
+        show.print_table(["JOB", "FULL RUN", "TOTAL COST"], rows)
         print()
 
 
-def progress(client: Client, job: Job, until: Callable[[], bool] = lambda: False) -> Job:
+def follow_progress(client: Client, job: Job, until: Callable[[], bool] = lambda: False) -> Job:
     """Print the progress of a set until it ends, and return it. Waits for a server that is away."""
     said, quiet_until = "", 0.0
     while job["state"] not in FINAL and not until():
         if job["message"] != said and time.monotonic() >= quiet_until:
             quiet_until = time.monotonic() + QUIET_S * (job["state"] != "PENDING")
-            show.remark(f"{job['id']} {job['state']}: {(said := job['message'])}")
+            show.print_remark(f"{job['id']} {job['state']}: {(said := job['message'])}")
         time.sleep(POLL_S)
         try:
             job = client.get(job["id"])
@@ -85,13 +87,13 @@ def progress(client: Client, job: Job, until: Callable[[], bool] = lambda: False
     return job
 
 
-def follow_set(client: Client, job: Job, as_json: bool) -> Job:
+def follow_experiment(client: Client, job: Job, as_json: bool) -> Job:
     """Follow a sweep, then print its report."""
     try:
-        job = progress(client, job)
+        job = follow_progress(client, job)
     except KeyboardInterrupt:
-        show.remark(f"\nstopped following; the {job['kind']} keeps running. `keepstep report {job['id']}` shows its results")
+        show.print_remark(f"\nstopped following; the {job['kind']} keeps running. `keepstep report {job['id']}` shows its results")
         raise typer.Exit(show.INTERRUPTED) from None
     print_report(client, client.report(job["id"], SHOWN), None, as_json)
-    show.closing_remarks(job)
+    show.print_closing_remarks(job)
     return job

@@ -8,7 +8,15 @@ from typing import Annotated, Any
 
 import typer
 
-from keepstep.cli.commands.jobs import After, Array, Detach, Settings, WaitFor, send, with_others
+from keepstep.cli.commands.jobs import (
+    AfterOption,
+    ArrayOption,
+    DetachOption,
+    SetOption,
+    WaitOption,
+    apply_array_and_after,
+    submit_and_follow,
+)
 from keepstep.cli.commands.options import AsJson, StateDir
 from keepstep.client.errors import BadInput
 
@@ -24,11 +32,11 @@ def run(
     ] = None,
     name: Annotated[str | None, typer.Option(help="Name of the job. Default: the script's.")] = None,
     framework: Annotated[str | None, typer.Option(help="As in the job spec. Default: the one that the script imports.")] = None,
-    settings: Settings = None,
-    array: Array = None,
-    after: After = None,
-    detach: Detach = False,
-    wait_for: WaitFor = False,
+    settings: SetOption = None,
+    array: ArrayOption = None,
+    after: AfterOption = None,
+    detach: DetachOption = False,
+    wait_for: WaitOption = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -43,7 +51,7 @@ def run(
     from keepstep.command import command_line
 
     try:
-        command = command_line.words(command[0]) if len(command) == 1 else command
+        command = command_line.split_command(command[0]) if len(command) == 1 else command
     except ValueError as error:
         raise BadInput(f"command: {error}") from None
     if not command:
@@ -52,14 +60,14 @@ def run(
     spec["resources"] = {"nodes": nodes} | ({} if gpus is None else parse_gpus(gpus))
     if packages:
         spec["runtime"] = {"packages": packages, "inherit": True}
-    changed = spec_overrides.read(settings or ())
+    changed = spec_overrides.parse_changes(settings or ())
     if "working_dir" not in changed:
         default_folder.refuse_home_folder(Path(), "add `--set working_dir={}`")
-    spec = job_file.changed(spec, changed)
+    spec = job_file.apply_changes(spec, changed)
     for field in ("name", "framework"):
         if spec[field] is None:
             del spec[field]
-    send(with_others(job_file.read(spec), array, after), detach, wait_for, as_json, state_dir)
+    submit_and_follow(apply_array_and_after(job_file.read_job_file(spec), array, after), detach, wait_for, as_json, state_dir)
 
 
 def parse_gpus(text: str) -> dict[str, Any]:

@@ -13,7 +13,7 @@ import typer
 from keepstep.cli.commands.job_details import format_settings
 from keepstep.cli.commands.jobs import show_plan_warnings
 from keepstep.cli.commands.options import AsJson, FileArgument, FileOption, StateDir, choose_file, connect
-from keepstep.cli.commands.reports import Html, print_report, progress
+from keepstep.cli.commands.reports import HtmlOption, follow_progress, print_report
 from keepstep.cli.output import show
 from keepstep.client.errors import ApiError, BadInput
 
@@ -25,17 +25,17 @@ study = typer.Typer(help=HELP, no_args_is_help=True, rich_markup_mode=None)
 T = TypeVar("T")
 EXIT_CODES = {"differs": 1, "differ": 1, "problem": 1, "unknown": 3}
 
-Steps = Annotated[int, typer.Option(min=20, max=10**6, help="Steps of each trial.")]
-Minutes = Annotated[float, typer.Option(help="The longest run of each trial. It bounds the cost.")]
-Seed = Annotated[int, typer.Option(min=0, max=2**32 - 1, help="The seed of the trials, unless your script sets one.")]
-Repeats = Annotated[int, typer.Option(min=1, max=10, help="How often each variant runs. That shows the noise.")]
-Metric = Annotated[str, typer.Option(help="The metric of `run.step` to compare.")]
-TotalSteps = Annotated[int | None, typer.Option(min=1, help="Steps of the full run. Default: success.steps.")]
-Detach = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Only say what the study may cost.")]
+StepsOption = Annotated[int, typer.Option(min=20, max=10**6, help="Steps of each trial.")]
+MinutesOption = Annotated[float, typer.Option(help="The longest run of each trial. It bounds the cost.")]
+SeedOption = Annotated[int, typer.Option(min=0, max=2**32 - 1, help="The seed of the trials, unless your script sets one.")]
+RepeatsOption = Annotated[int, typer.Option(min=1, max=10, help="How often each variant runs. That shows the noise.")]
+MetricOption = Annotated[str, typer.Option(help="The metric of `run.step` to compare.")]
+TotalStepsOption = Annotated[int | None, typer.Option(min=1, help="Steps of the full run. Default: success.steps.")]
+StudyDetachOption = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
+DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only say what the study may cost.")]
 
 
-class _Output(NamedTuple):
+class _OutputOptions(NamedTuple):
     html: Path | None
     detach: bool
     dry_run: bool
@@ -45,11 +45,17 @@ class _Output(NamedTuple):
 
 @study.command()
 def resume(
-    file: FileArgument = None, file_option: FileOption = None,
+    file: FileArgument = None,
+    file_option: FileOption = None,
     steps: Annotated[int, typer.Option(min=3, max=2000, help="Steps of each trial, 3 to 2000.")] = 100,
-    seed: Seed = 0, minutes: Minutes = 30,
-    html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
-) -> None:  # fmt: skip
+    seed: SeedOption = 0,
+    minutes: MinutesOption = 30,
+    html: HtmlOption = None,
+    detach: StudyDetachOption = False,
+    dry_run: DryRunOption = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
     """Check that a job resumes exactly.
 
     Runs the first steps of the job undisturbed, and again with a kill and a suspend. If they differ, a second undisturbed trial shows how
@@ -57,18 +63,25 @@ def resume(
 
     Exit codes: 0 exact, or as close as two undisturbed runs; 1 it differs; 3 the trials cannot be compared; 2 not accepted.
     """
-    output = _Output(html, detach, dry_run, as_json, state_dir)
+    output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
     _run([choose_file(file, file_option)], output, "resume", steps=steps, seed=seed, minutes=minutes)
 
 
 @study.command()
 def precision(
-    file: FileArgument = None, file_option: FileOption = None,
+    file: FileArgument = None,
+    file_option: FileOption = None,
     steps: Annotated[int, typer.Option(min=1, max=100_000, help="Steps of each run.")] = 200,
     tolerance: Annotated[float, typer.Option(help="Largest allowed difference between means of 10 steps, in percent.")] = 2.0,
-    metric: Metric = "loss", seed: Seed = 0, minutes: Minutes = 30,
-    html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
-) -> None:  # fmt: skip
+    metric: MetricOption = "loss",
+    seed: SeedOption = 0,
+    minutes: MinutesOption = 30,
+    html: HtmlOption = None,
+    detach: StudyDetachOption = False,
+    dry_run: DryRunOption = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
     """Check that a job learns as well in mixed precision as in fp32.
 
     Runs the first steps of the job twice: as it is, and without autocast or Keras's mixed policies.
@@ -78,26 +91,40 @@ def precision(
     if not 0 < tolerance <= 100:
         raise BadInput(f"--tolerance: {tolerance:g} must be a percentage above 0, up to 100; try 2")
     files = [choose_file(file, file_option)]
-    output = _Output(html, detach, dry_run, as_json, state_dir)
+    output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
     _run(files, output, "precision", steps=steps, tolerance=tolerance / 100, metric=metric, seed=seed, minutes=minutes)
 
 
 @study.command()
 def scaling(
     nodes: Annotated[str, typer.Option(metavar="N,N,...", help="The numbers of nodes to try, such as 1,2,4,8.")],
-    file: FileArgument = None, file_option: FileOption = None,
+    file: FileArgument = None,
+    file_option: FileOption = None,
     batch: Annotated[str | None, typer.Option(metavar="fixed|grows", help="The global batch, if KeepStep cannot see it.")] = None,
-    steps: Steps = 100, repeats: Repeats = 3, total_steps: TotalSteps = None, minutes: Minutes = 30,
-    html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
-) -> None:  # fmt: skip
+    steps: StepsOption = 100,
+    repeats: RepeatsOption = 3,
+    total_steps: TotalStepsOption = None,
+    minutes: MinutesOption = 30,
+    html: HtmlOption = None,
+    detach: StudyDetachOption = False,
+    dry_run: DryRunOption = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
     """Find out how many nodes pay off.
 
     Shows throughput, speed-up, efficiency, time to finish and cost for each size, and recommends one.
 
     Exit codes: 0 it has an answer; 3 it has none; 2 not accepted.
     """
-    options = {"nodes": _numbers("--nodes", nodes, int), "batch": batch, "steps": steps, "repeats": repeats, "total_steps": total_steps}
-    output = _Output(html, detach, dry_run, as_json, state_dir)
+    options = {
+        "nodes": _parse_numbers("--nodes", nodes, int),
+        "batch": batch,
+        "steps": steps,
+        "repeats": repeats,
+        "total_steps": total_steps,
+    }
+    output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
     _run([choose_file(file, file_option)], output, "scaling", minutes=minutes, **options)
 
 
@@ -110,9 +137,15 @@ def compare(
     wage: Annotated[float | None, typer.Option(help="The cost of one such hour.")] = None,
     total_steps: Annotated[int | None, typer.Option(min=1, help="Steps of the first job's full run. Default: success.steps.")] = None,
     same_batch: Annotated[bool, typer.Option("--same-batch", help="All jobs have one global batch, if KeepStep cannot see it.")] = False,
-    repeats: Repeats = 3, seed: Seed = 0, minutes: Minutes = 30,
-    html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
-) -> None:  # fmt: skip
+    repeats: RepeatsOption = 3,
+    seed: SeedOption = 0,
+    minutes: MinutesOption = 30,
+    html: HtmlOption = None,
+    detach: StudyDetachOption = False,
+    dry_run: DryRunOption = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
     """Compare frameworks or settings on one task.
 
     Measures each job's start, speed, way to the target and recovery from a real kill. Then prices the same work in each, and names the job
@@ -127,18 +160,27 @@ def compare(
         metric, _, value = until.rpartition("=")
         if not metric or "," in value:
             raise BadInput(f"--until: {until!r} must be METRIC=VALUE, such as loss=2.0")
-        options |= {"metric": metric, "until": _numbers("--until", value, float)[0]}
+        options |= {"metric": metric, "until": _parse_numbers("--until", value, float)[0]}
     options["batch"] = "fixed" if same_batch else None
-    options["hours"] = _numbers("--hours", hours, float) if hours else []
-    _run(files, _Output(html, detach, dry_run, as_json, state_dir), "compare", seed=seed, minutes=minutes, **options)
+    options["hours"] = _parse_numbers("--hours", hours, float) if hours else []
+    _run(files, _OutputOptions(html, detach, dry_run, as_json, state_dir), "compare", seed=seed, minutes=minutes, **options)
 
 
 @study.command()
 def preflight(
-    file: FileArgument = None, file_option: FileOption = None,
-    steps: Steps = 100, repeats: Repeats = 3, metric: Metric = "loss", total_steps: TotalSteps = None, minutes: Minutes = 30,
-    html: Html = None, detach: Detach = False, dry_run: DryRun = False, as_json: AsJson = False, state_dir: StateDir = None,
-) -> None:  # fmt: skip
+    file: FileArgument = None,
+    file_option: FileOption = None,
+    steps: StepsOption = 100,
+    repeats: RepeatsOption = 3,
+    metric: MetricOption = "loss",
+    total_steps: TotalStepsOption = None,
+    minutes: MinutesOption = 30,
+    html: HtmlOption = None,
+    detach: StudyDetachOption = False,
+    dry_run: DryRunOption = False,
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
     """Go through the checklist before a long run.
 
     Checks data loading, small files, bandwidth, latency, the checkpoint interval, resume, mixed precision and memory for snapshots.
@@ -147,45 +189,45 @@ def preflight(
     Exit codes: 0 yes, perhaps with warnings; 1 no; 3 the job did not run; 2 not accepted.
     """
     files = [choose_file(file, file_option)]
-    output = _Output(html, detach, dry_run, as_json, state_dir)
+    output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
     _run(files, output, "preflight", steps=steps, repeats=repeats, metric=metric, total_steps=total_steps, minutes=minutes)
 
 
-def _numbers(option: str, text: str, kind: Callable[[str], T]) -> list[T]:
+def _parse_numbers(option: str, text: str, kind: Callable[[str], T]) -> list[T]:
     with suppress(ValueError):
         if all(abs(float(part)) < 1e300 for part in text.split(",")):
             return [kind(part) for part in text.split(",")]
     raise BadInput(f"{option}: {text!r} must have {'whole ' * (kind is int)}numbers, with commas between them")
 
 
-def _run(files: Sequence[Path], output: _Output, kind: str, **options: Any) -> None:
+def _run(files: Sequence[Path], output: _OutputOptions, kind: str, **options: Any) -> None:
     client = connect(output.state_dir)
     wanted = client.study(files, kind, **options)
     plan = client.plan(wanted)
     if plan.get("chosen") and not output.as_json:
-        show.remark(f"chose {format_settings(plan['chosen'])}; change that in {files[0]}")
+        show.print_remark(f"chose {format_settings(plan['chosen'])}; change that in {files[0]}")
     show_plan_warnings(plan, wanted)
     if output.dry_run:
-        show.as_json(plan) if output.as_json else show.line(f"{plan['caveat']}.")
+        show.print_json(plan) if output.as_json else show.print_line(f"{plan['caveat']}.")
         return
-    show.remark(f"{plan['caveat']}.")
+    show.print_remark(f"{plan['caveat']}.")
     asked: list[int] = []  # to cancel. That must wait until we know the study's id
     handled = [number for number in (signal.SIGINT, signal.SIGTERM) if signal.getsignal(number) is not signal.SIG_IGN]
     before = {number: signal.signal(number, lambda number, _: asked.append(number)) for number in handled}
     try:
         job = client.submit(wanted)
         if not output.detach:
-            job = progress(client, job, until=lambda: bool(asked))
+            job = follow_progress(client, job, until=lambda: bool(asked))
         if asked:
             with suppress(ApiError):  # it has just ended
                 client.cancel(job["id"], force=True)
-            show.remark(f"\ncancelled study {job['id']}")
+            show.print_remark(f"\ncancelled study {job['id']}")
             raise typer.Exit(show.INTERRUPTED)
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
     if output.detach:
-        show.as_json(job) if output.as_json else print(job["id"])
+        show.print_json(job) if output.as_json else print(job["id"])
         return
     print_report(client, found := client.report(job["id"]), output.html, output.as_json)
     raise typer.Exit(EXIT_CODES.get(found["verdict"], 0))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keepstep.cli.commands.nodes import warn
+from keepstep.cli.commands.nodes import print_cluster_warnings
 from keepstep.cli.commands.options import AsJson, StateDir, connect
 from keepstep.cli.output import show
 from keepstep.client.client import Client
@@ -35,15 +35,15 @@ def top(
     client = connect(state_dir)
     state = _read(client)
     if as_json:
-        show.as_json(state)
+        show.print_json(state)
     elif once or not sys.stdout.isatty():
         _draw(**state)
     else:
-        console, problem = show.console(), ""
+        console, problem = show.open_console(), ""
         with suppress(KeyboardInterrupt), console.screen():
             while True:
                 console.clear()
-                show.line(problem or f"{time.strftime('%H:%M:%S')}  {client.address}")
+                show.print_line(problem or f"{time.strftime('%H:%M:%S')}  {client.address}")
                 _draw(**state, height=shutil.get_terminal_size().lines)
                 time.sleep(REFRESH_S)
                 try:
@@ -61,30 +61,32 @@ def _draw(nodes: Sequence[Node], jobs: Sequence[Job], alarms: Sequence[Alarm], h
     nodes = sorted(nodes, key=lambda n: n["status"] == "healthy")
     rows = max(2, height - OTHER_LINES - ALARM_LINES * len(alarms))
     shown = nodes[: max(rows // 2, rows - len(jobs))]
-    show.facts([("nodes", _counts(n["status"] for n in nodes)), ("jobs", _counts(job["state"].lower() for job in jobs))])
-    warn(nodes, alarms)
+    show.print_facts(
+        [("nodes", _format_counts(n["status"] for n in nodes)), ("jobs", _format_counts(job["state"].lower() for job in jobs))]
+    )
+    print_cluster_warnings(nodes, alarms)
     print()
-    show.table(
+    show.print_table(
         ["NODE", "STATUS", "FOR", "JOBS", "CPU", "MEM", "GPU", "WHY"],
-        [[n["name"], n["status"], show.age(n["since"]), len(n["jobs"]), *_load(n), n["why"]] for n in shown],
+        [[n["name"], n["status"], show.format_age(n["since"]), len(n["jobs"]), *_format_load(n), n["why"]] for n in shown],
         cut=("WHY",),
     )
     if any(n["why"] for n in nodes):
-        show.line("`keepstep node list` says what happens next and what to do.")
+        show.print_line("`keepstep node list` says what happens next and what to do.")
     if jobs:
         print()
-        show.table(
+        show.print_table(
             ["JOB", "NAME", "STATE", "REASON", "STEP", "RESTARTS"],
             [[j["id"], j["name"], j["state"], j["reason"], j["step"], j["restarts"]] for j in jobs[: rows - len(shown)]],
             cut=("NAME", "REASON"),
         )
 
 
-def _counts(words: Iterable[str]) -> str:
+def _format_counts(words: Iterable[str]) -> str:
     return ", ".join(f"{count} {word}" for word, count in Counter(words).items()) or "none"
 
 
-def _load(node: Node) -> list[str | None]:
+def _format_load(node: Node) -> list[str | None]:
     """Return how busy CPU, memory and the average GPU are."""
     usage = node["usage"]
     if usage is None:

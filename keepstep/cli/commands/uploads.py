@@ -10,7 +10,7 @@ import typer
 
 from keepstep.cli.commands.options import AsJson, StateDir, connect
 from keepstep.cli.output import show
-from keepstep.cli.output.terminal import own
+from keepstep.cli.output.terminal import raw_stream
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
 from keepstep.common.formatting.units import format_bytes
@@ -37,14 +37,16 @@ def upload(
     client = connect(state_dir)
     if delete is not None:
         client.delete_upload(delete)
-        show.as_json({"deleted": delete}) if as_json else show.line(f"Deleted {delete}")
+        show.print_json({"deleted": delete}) if as_json else show.print_line(f"Deleted {delete}")
     elif path is None:
         _list(client, as_json)
     elif as_json:
-        show.as_json(_send(client, path))
+        show.print_json(_send(client, path))
     else:
         sent = _send(client, path)
-        show.remark(f"Stored {sent['files']} file{'s' * (sent['files'] != 1)}, {format_bytes(sent['bytes'])}. Add this to your job file:")
+        show.print_remark(
+            f"Stored {sent['files']} file{'s' * (sent['files'] != 1)}, {format_bytes(sent['bytes'])}. Add this to your job file:"
+        )
         print(f'inputs: {{"{sent["id"].rpartition("-")[0]}": "{sent["input"]}"}}')
 
 
@@ -53,7 +55,7 @@ def _send(client: Client, path: Path) -> Upload:
     from rich.console import Console
 
     columns = (progress.BarColumn(), progress.DownloadColumn(True), progress.TransferSpeedColumn(), progress.TimeRemainingColumn())
-    bar = progress.Progress("{task.description}", *columns, console=Console(file=own(sys.stderr)), disable=not sys.stderr.isatty())
+    bar = progress.Progress("{task.description}", *columns, console=Console(file=raw_stream(sys.stderr)), disable=not sys.stderr.isatty())
     task, shown = bar.add_task(""), ""
 
     def update(doing: str, done: int, total: int) -> None:
@@ -62,7 +64,7 @@ def _send(client: Client, path: Path) -> Upload:
             shown = doing
             bar.reset(task, description=DOING[doing], completed=done, total=total)
             if bar.disable:
-                show.remark(f"{DOING[doing]}: {format_bytes(done)} of {format_bytes(total)} done")
+                show.print_remark(f"{DOING[doing]}: {format_bytes(done)} of {format_bytes(total)} done")
         bar.update(task, completed=done)
 
     with bar:
@@ -72,8 +74,8 @@ def _send(client: Client, path: Path) -> Upload:
 def _list(client: Client, as_json: bool) -> None:
     items = client.uploads()
     if as_json:
-        show.items_as_json(items)
+        show.print_json_items(items)
         return
     states = {True: "complete", False: "incomplete"}
-    rows = [[u["input"], u["files"], format_bytes(u["bytes"]), states[u["complete"]], show.age(u["updated_at"])] for u in items]
-    show.table(["INPUT", "FILES", "SIZE", "STATE", "AGE"], rows)
+    rows = [[u["input"], u["files"], format_bytes(u["bytes"]), states[u["complete"]], show.format_age(u["updated_at"])] for u in items]
+    show.print_table(["INPUT", "FILES", "SIZE", "STATE", "AGE"], rows)

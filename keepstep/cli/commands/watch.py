@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keepstep.cli.commands.options import AsJson, JobRef, Rank, StateDir, connect
+from keepstep.cli.commands.options import AsJson, JobRef, RankOption, StateDir, connect
 from keepstep.cli.output import show
-from keepstep.cli.output.follow import follow as follow_log
-from keepstep.cli.output.follow import follow_events, in_time_order, local_time
-from keepstep.cli.output.terminal import Log
+from keepstep.cli.output.follow import follow_events, format_log_time, sort_events
+from keepstep.cli.output.follow import follow_logs as follow_log
+from keepstep.cli.output.terminal import LogPrinter
 from keepstep.common.formatting.units import format_duration
 from keepstep.reasons import mark_source
 
@@ -27,7 +27,7 @@ FEW_INCIDENTS = 10  # more get a summary
 def logs(
     job: JobRef,
     follow: Annotated[bool, typer.Option("-f", "--follow", help="Keep printing until the job ends. Ctrl-C stops following.")] = False,
-    rank: Rank = None,
+    rank: RankOption = None,
     generation: Annotated[int | None, typer.Option(min=0, help="Show only this generation. Default: all of the newest attempt.")] = None,
     tail: Annotated[
         int | None,
@@ -57,19 +57,19 @@ def logs(
         iter([client.preparation_log(found["id"])]) if preparation else client.stream_logs(found["id"], rank, generation, tail, timestamps)
     )
     if as_json:
-        show.as_json({"text": "".join(chunks)})
+        show.print_json({"text": "".join(chunks)})
         return
-    empty, log = True, Log(raw)
+    empty, log = True, LogPrinter(raw)
     for chunk in _in_local_time(chunks) if timestamps else chunks:
         log.write(chunk)
         empty = empty and not chunk
     log.end()
     if empty and tail != 0:
-        show.remark(f"no output found; {found['id']} is {found['state']}: {show.format_message(found) or found['reason']}")
+        show.print_remark(f"no output found; {found['id']} is {found['state']}: {show.format_message(found) or found['reason']}")
     elif found["restarts"] and generation is None and found["state"] != "SUCCEEDED":
-        show.remark(f"this job has restarted, so errors above may be old; see `keepstep incidents {found['id']}`")
+        show.print_remark(f"this job has restarted, so errors above may be old; see `keepstep incidents {found['id']}`")
     if found["attempt"] > 1 and (generation, tail) == (None, None) and not preparation:
-        show.remark(f"this is only attempt {found['attempt']}; for earlier output, add `--generation N`, which counts from 0")
+        show.print_remark(f"this is only attempt {found['attempt']}; for earlier output, add `--generation N`, which counts from 0")
 
 
 def _in_local_time(chunks: Iterator[str]) -> Iterator[str]:
@@ -77,7 +77,7 @@ def _in_local_time(chunks: Iterator[str]) -> Iterator[str]:
     rest = ""
     for chunk in chunks:
         lines, newline, rest = (rest + chunk).rpartition("\n")
-        yield LINE_TIME.sub(lambda found: local_time(found[0]), lines + newline)
+        yield LINE_TIME.sub(lambda found: format_log_time(found[0]), lines + newline)
 
 
 def events(
@@ -93,45 +93,55 @@ def events(
         return
     items = client.events(job)
     if as_json:
-        show.items_as_json(items)
+        show.print_json_items(items)
     else:
-        show.table(
+        show.print_table(
             ["AT", "REASON", "GEN", "MESSAGE"],
-            [[show.when(e["at"]), e["reason"], e["generation"], mark_source(e["message"], e["source"])] for e in in_time_order(items)],
+            [[show.format_time(e["at"]), e["reason"], e["generation"], mark_source(e["message"], e["source"])] for e in sort_events(items)],
         )
 
 
-Stacks = Annotated[bool, typer.Option("--stacks", help="Also show the Python stacks that were captured during hangs.")]
+StacksOption = Annotated[bool, typer.Option("--stacks", help="Also show the Python stacks that were captured during hangs.")]
 
 
-def incidents(job: JobRef, stacks: Stacks = False, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def incidents(job: JobRef, stacks: StacksOption = False, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Show a job's failures and recoveries, oldest first."""
     items = connect(state_dir).incidents(job)
     if as_json:
-        show.items_as_json(items)
+        show.print_json_items(items)
         return
-    shown = show.listing(
+    shown = show.print_listing(
         ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "TOOK", "RESUME", "MESSAGE"],
         [
-            [show.when(i["at"]), i["cause"], i["class"], i["blamed_rank"], i["action"], _lost_steps([i]),
-             _name_source(i), _lost_time([i]), i.get("verification"), mark_source(i["message"])]
+            [
+                show.format_time(i["at"]),
+                i["cause"],
+                i["class"],
+                i["blamed_rank"],
+                i["action"],
+                _lost_steps([i]),
+                _name_source(i),
+                _lost_time([i]),
+                i.get("verification"),
+                mark_source(i["message"]),
+            ]
             for i in items
         ],
         ("RANK", "LOST", "TOOK", "RESUME", "ACTION", "FROM", "MESSAGE", "CLASS"),
-    )  # fmt: skip
+    )
     if not items:
-        show.remark("No incidents. `keepstep events JOB` also shows planned restarts, such as for a reboot.")
+        show.print_remark("No incidents. `keepstep events JOB` also shows planned restarts, such as for a reboot.")
     elif "MESSAGE" not in shown:
         print()
-        show.line(f"Newest: {mark_source(items[-1]['message'])}")
+        show.print_line(f"Newest: {mark_source(items[-1]['message'])}")
         if len(items) > 1:
-            show.line("`keepstep events JOB` describes the earlier ones.")
+            show.print_line("`keepstep events JOB` describes the earlier ones.")
     for incident in [i for i in items if i.get("verification")][-1:]:
-        show.line(_describe_verification(incident))
+        show.print_line(_describe_verification(incident))
     for incident in [i for i in items if i.get("advice")][-1:]:  # an older server gives none
-        show.line(f"After the failure in generation {incident['generation']}: {incident['advice']}")
+        show.print_line(f"After the failure in generation {incident['generation']}: {incident['advice']}")
     for text in show.format_warnings([warning for i in items for warning in i["warnings"]]):
-        show.line(text)
+        show.print_line(text)
     if len(items) > FEW_INCIDENTS:
         _summarize(items)
     for incident in items if stacks else []:
@@ -143,33 +153,52 @@ def attempts(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -
     """Show a job's attempts: where each ran and how it ended."""
     items = connect(state_dir).attempts(job)
     if as_json:
-        show.items_as_json(items)
+        show.print_json_items(items)
     else:
-        show.table(
+        show.print_table(
             ["ATTEMPT", "STATE", "OUTCOME", "NODES", "CREATED", "ENDED", "MESSAGE"],
             [
-                [a["attempt"], a["state"], a["outcome"], [n["name"] for n in a["nodes"]], show.when(a["created_at"]),
-                 show.when(a["ended_at"]), mark_source(a["message"])]
+                [
+                    a["attempt"],
+                    a["state"],
+                    a["outcome"],
+                    [n["name"] for n in a["nodes"]],
+                    show.format_time(a["created_at"]),
+                    show.format_time(a["ended_at"]),
+                    mark_source(a["message"]),
+                ]
                 for a in items
             ],
-        )  # fmt: skip
+        )
 
 
 def ranks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Show a job's training processes."""
     items = connect(state_dir).ranks(job)
     if as_json:
-        show.items_as_json(items)
+        show.print_json_items(items)
     else:
         role = ["role"] if any(r["role"] for r in items) else []
-        show.table(
+        show.print_table(
             ["RANK", *map(str.upper, role), "STATE", "PHASE", "STEP", "STEP S", "WORK S", "PID", "NODE", "GEN", "EXIT", "SIGNAL"],
             [
-                [r["rank"], *map(r.get, role), r["state"], r["phase"], r["step"], r["step_seconds"], r["own_work_seconds"], r["pid"],
-                 r["node_name"], r["generation"], r["exit_code"], r["signal"]]
+                [
+                    r["rank"],
+                    *map(r.get, role),
+                    r["state"],
+                    r["phase"],
+                    r["step"],
+                    r["step_seconds"],
+                    r["own_work_seconds"],
+                    r["pid"],
+                    r["node_name"],
+                    r["generation"],
+                    r["exit_code"],
+                    r["signal"],
+                ]
                 for r in items
             ],
-        )  # fmt: skip
+        )
 
 
 def _describe_verification(incident: Incident) -> str:
@@ -186,16 +215,16 @@ def _summarize(items: Sequence[Incident]) -> None:
     causes = Counter(i["cause"] for i in items).most_common()
     groups = {cause: [i for i in items if i["cause"] == cause] for cause, _ in causes} | {"all": [*items]}
     print()
-    show.table(
+    show.print_table(
         ["CAUSE", "COUNT", "LOST", "TOOK", "MOST ON"],
         [[cause, len(each), _lost_steps(each), _lost_time(each), _most_blamed(each)] for cause, each in groups.items()],
     )
     if items[-1]["recovered_at"] is None:
-        show.line("The job has not recovered from the last one. `keepstep get JOB` says why.")
+        show.print_line("The job has not recovered from the last one. `keepstep get JOB` says why.")
     elif doubted := sum(bool(i["warnings"]) for i in items):
-        show.line(f"Resumes that may be wrong: {doubted}. Read their warnings above.")
+        show.print_line(f"Resumes that may be wrong: {doubted}. Read their warnings above.")
     else:
-        show.line("The job has recovered from all of them, and no resume has a warning.")
+        show.print_line("The job has recovered from all of them, and no resume has a warning.")
 
 
 def _most_blamed(items: Sequence[Incident]) -> str:
@@ -206,17 +235,17 @@ def _lost_steps(items: Sequence[Incident]) -> str | None:
     known = [i["lost_steps"] for i in items if i["lost_steps"] is not None and not i["warnings"]]
     if not known:
         return "unknown" if any(i["warnings"] for i in items) else None
-    return f"{_bound(items, len(known))}{sum(known)}"
+    return f"{_lower_bound_prefix(items, len(known))}{sum(known)}"
 
 
 def _lost_time(items: Sequence[Incident]) -> str | None:
     """Incidents of one outage end together, so only the longest counts."""
     known = sorted((i["recovery_seconds"], i["recovered_at"]) for i in items if i["recovery_seconds"] is not None)
     outages = {end: seconds for seconds, end in known}
-    return f"{_bound(items, len(known))}{format_duration(sum(outages.values()))}" if known else None
+    return f"{_lower_bound_prefix(items, len(known))}{format_duration(sum(outages.values()))}" if known else None
 
 
-def _bound(items: Sequence[Incident], known: int) -> str:
+def _lower_bound_prefix(items: Sequence[Incident], known: int) -> str:
     return "at least " if known < len(items) or any(i.get("at_least") for i in items) else ""  # an older server has no such field
 
 

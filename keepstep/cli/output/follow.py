@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from keepstep.cli.output import show
-from keepstep.cli.output.terminal import Log, own
+from keepstep.cli.output.terminal import LogPrinter, raw_stream
 from keepstep.client.client import Client
 from keepstep.client.errors import ClientError, ServerDown
 from keepstep.client.transport import StreamEvent
-from keepstep.common.formatting.log_lines import NO_TIME, labelled
+from keepstep.common.formatting.log_lines import NO_TIME, label_line
 
 if TYPE_CHECKING:
     from keepstep.schemas import Event, Job
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 ERASE = "\x1b[K"  # clears the rest of the line
 
 
-def follow(
+def follow_logs(
     client: Client,
     job: Job,
     rank: int | None = None,
@@ -33,29 +33,29 @@ def follow(
     timestamps: bool = False,
 ) -> str:
     """Print new log lines until the job ends, and return its final state. Ctrl-C exits with code 130; the job keeps running."""
-    screen = _Screen(prefixed=rank is None and job["world_size"] > 1, timed=timestamps, log=Log(raw))
+    screen = _LogScreen(prefixed=rank is None and job["world_size"] > 1, timed=timestamps, log=LogPrinter(raw))
     state = ""
-    with _detachable("logs", job):
+    with _detach_on_interrupt("logs", job):
         for event in client.follow_logs(job, rank, generation, tail, _remark_outage):
             _print(event, screen, as_json, _fetch_ended_job(client, job) if event.kind == "end" else None)
             state = event.data.get("state", state)
     return state
 
 
-def local_time(at: str) -> str:
+def format_log_time(at: str) -> str:
     """Format the API's time of a log line in the local time zone, with milliseconds."""
-    return f"{show.when(at)}{at[-5:-1]}"
+    return f"{show.format_time(at)}{at[-5:-1]}"
 
 
-def in_time_order(events: Iterable[Event]) -> list[Event]:
+def sort_events(events: Iterable[Event]) -> list[Event]:
     """Sort events. The server lists them as they arrive, and those of nodes arrive late."""
     return sorted(events, key=lambda event: event["at"])
 
 
 def follow_events(client: Client, job: Job, as_json: bool = False) -> None:
-    """Print new events until the job ends. Ctrl-C works as in ``follow``."""
-    with _detachable("events", job):
-        past = [] if as_json else in_time_order(client.events(job["id"]))
+    """Print new events until the job ends. Ctrl-C works as in ``follow_logs``."""
+    with _detach_on_interrupt("events", job):
+        past = [] if as_json else sort_events(client.events(job["id"]))
         for known in past:
             _print_event(StreamEvent("event", dict(known), ""), as_json)
         shown = {known["id"] for known in past}
@@ -68,27 +68,27 @@ def _fetch_ended_job(client: Client, job: Job) -> Job | None:
     try:
         return client.get(job["id"])
     except ClientError as error:  # the exit code must still be that of the job
-        show.remark(f"could not check the job for warnings; run `keepstep get {job['id']}`: {error}")
+        show.print_remark(f"could not check the job for warnings; run `keepstep get {job['id']}`: {error}")
         return None
 
 
 def _remark_outage(error: ServerDown) -> None:
-    show.remark(f"connection lost, trying again (Ctrl-C stops following; the job keeps running): {error.what}")
+    show.print_remark(f"connection lost, trying again (Ctrl-C stops following; the job keeps running): {error.what}")
 
 
 @contextmanager
-def _detachable(what: str, job: Job) -> Iterator[None]:
+def _detach_on_interrupt(what: str, job: Job) -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        show.remark(f"\nstopped following; the job keeps running. To follow it again: `keepstep {what} -f {job['id']}`")
+        show.print_remark(f"\nstopped following; the job keeps running. To follow it again: `keepstep {what} -f {job['id']}`")
         raise typer.Exit(show.INTERRUPTED) from None
 
 
-class _Screen:
+class _LogScreen:
     """Prints log lines. A progress bar is redrawn in place."""
 
-    def __init__(self, prefixed: bool, timed: bool, log: Log) -> None:
+    def __init__(self, prefixed: bool, timed: bool, log: LogPrinter) -> None:
         self._prefixed, self._timed, self.log = prefixed, timed, log
         self._bar_shown = False  # the next line overwrites it
         self._generation: int | None = None
@@ -100,27 +100,27 @@ class _Screen:
         state = f"--- {job['id']} {job['state']}: {show.format_message(job) or job['reason']}"
         protection = job.get("protection"), job.get("protection_reason")
         if protection != self._protection:
-            show.remark(f"--- protection: {show.format_protection(job)}")
+            show.print_remark(f"--- protection: {show.format_protection(job)}")
         if state != self._state:
-            show.remark(state)
+            show.print_remark(state)
         self._state, self._protection = state, protection
 
     def show(self, rank: int, generation: int, at: str | None, text: str) -> None:
         if self._generation not in (None, generation):
-            show.remark(f"--- ranks restarted: generation {generation}")
+            show.print_remark(f"--- ranks restarted: generation {generation}")
         self._generation = generation
         if self._bar_shown:
-            own(sys.stdout).write(ERASE)
-        line = labelled(text, rank if self._prefixed else None, (local_time(at) if at else NO_TIME) if self._timed else None)
+            raw_stream(sys.stdout).write(ERASE)
+        line = label_line(text, rank if self._prefixed else None, (format_log_time(at) if at else NO_TIME) if self._timed else None)
         self.log.write(line)
         sys.stdout.flush()
         self._bar_shown = line.endswith("\r") and sys.stdout.isatty()
 
 
-def _print(event: StreamEvent, screen: _Screen, as_json: bool, ended: Job | None) -> None:
+def _print(event: StreamEvent, screen: _LogScreen, as_json: bool, ended: Job | None) -> None:
     if as_json:
         remarks = {name: value for name, value in (ended or {}).items() if name in ("warnings", "next_step") and value}
-        show.as_json({"event": event.kind, **event.data, **remarks})
+        show.print_json({"event": event.kind, **event.data, **remarks})
         sys.stdout.flush()
     elif event.kind == "log":
         screen.show(event.data["rank"], event.data["generation"], event.data.get("at"), event.data["text"])
@@ -129,13 +129,13 @@ def _print(event: StreamEvent, screen: _Screen, as_json: bool, ended: Job | None
     elif event.kind == "end":
         screen.log.end()
         if ended is not None:
-            show.closing_remarks(ended)
+            show.print_closing_remarks(ended)
 
 
 def _print_event(event: StreamEvent, as_json: bool) -> None:
     data = event.data
     if as_json:
-        show.as_json({"event": event.kind, **data})
+        show.print_json({"event": event.kind, **data})
     elif event.kind == "event":
-        show.line(f"{show.when(data['at'])}  {show.format_event(data)}")
+        show.print_line(f"{show.format_time(data['at'])}  {show.format_event(data)}")
     sys.stdout.flush()

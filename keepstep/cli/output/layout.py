@@ -19,7 +19,7 @@ MIN_PROSE = 30  # cells below which prose gets a line of its own
 _WORD = r"(?:`[^`]*`|[^\s`]|`)+"
 
 
-def wrapped(text: str, width: int | None, indent: int = 0) -> list[str]:
+def wrap_text(text: str, width: int | None, indent: int = 0) -> list[str]:
     """Break ``text`` into lines of at most ``width`` cells, or only at its own line breaks if None. Indent continuation lines."""
     lines = []
     for paragraph in text.split("\n"):
@@ -33,12 +33,12 @@ def wrapped(text: str, width: int | None, indent: int = 0) -> list[str]:
     return lines
 
 
-def longest_word(texts: Iterable[str]) -> int:
+def longest_word_width(texts: Iterable[str]) -> int:
     """Return the width of the longest word, in cells."""
     return max((cell_len(word) for text in texts for word in re.findall(_WORD, text)), default=0)
 
 
-def fitting(columns: Sequence[str], rows: Sequence[Sequence[str]], width: int | None, optional: Sequence[str]) -> list[int]:
+def choose_columns(columns: Sequence[str], rows: Sequence[Sequence[str]], width: int | None, optional: Sequence[str]) -> list[int]:
     """Return the positions of the columns that let each row fit on one line. ``optional`` columns are added in that order, if they have
     room. Returns all columns if even the others do not fit."""
     widths = {name: GAP + max(map(cell_len, cells)) for name, *cells in zip(columns, columns, *rows, strict=True)}
@@ -52,7 +52,7 @@ def fitting(columns: Sequence[str], rows: Sequence[Sequence[str]], width: int | 
     return [at for at, name in enumerate(columns) if name in kept]
 
 
-class Table:
+class TableLayout:
     """A table whose rows take several lines if they exceed ``width`` cells (None: no limit). Columns in ``cut`` are shortened first. The
     last column may wrap."""
 
@@ -64,7 +64,7 @@ class Table:
             for at in self._cut:
                 over = sum(self._widths) + GAP * (len(columns) - 1) - width
                 self._widths[at] = max(min(MIN_CUT, self._widths[at]), self._widths[at] - max(0, over))
-            self._break(width, longest_word(row[-1] for row in rows))
+            self._break(width, longest_word_width(row[-1] for row in rows))
 
     def _break(self, width: int, longest: int) -> None:
         """Spread the columns over lines. ``longest``: width of the longest word in the last column."""
@@ -81,11 +81,13 @@ class Table:
     def lines(self, row: Sequence[str]) -> Iterator[list[str]]:
         """Yield the lines of a row, each as a list of padded cells."""
         for number, group in enumerate(self._groups):
-            cells = [[_shortened(row[at], self._widths[at])] if at in self._cut else wrapped(row[at], self._widths[at]) for at in group]
+            cells = [
+                [_shorten_text(row[at], self._widths[at])] if at in self._cut else wrap_text(row[at], self._widths[at]) for at in group
+            ]
             for texts in zip_longest(*cells, fillvalue=""):
                 padded = [text + " " * (self._widths[at] + GAP - cell_len(text)) for at, text in zip(group, texts, strict=True)]
                 yield [" " * INDENT * (number > 0), *padded]
 
 
-def _shortened(text: str, width: int) -> str:
+def _shorten_text(text: str, width: int) -> str:
     return text if cell_len(text) <= width else f"{set_cell_size(text, width - 1)}…"

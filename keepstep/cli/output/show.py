@@ -13,8 +13,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, TextIO
 
-from keepstep.cli.output.layout import GAP, INDENT, Table, fitting, longest_word, wrapped
-from keepstep.cli.output.terminal import RESET, own, visible
+from keepstep.cli.output.layout import GAP, INDENT, TableLayout, choose_columns, longest_word_width, wrap_text
+from keepstep.cli.output.terminal import RESET, escape_controls, raw_stream
 from keepstep.common.formatting.units import format_bytes, format_duration
 from keepstep.reasons import CONTROL, RECURRING, mark_source
 
@@ -33,18 +33,18 @@ COLORS = {"RUNNING": "green", "SUCCEEDED": "green", "FAILED": "red", "RECOVERING
 COLORS |= {"healthy": "green", "warning": "yellow", "cordoned": "red", "draining": "red", "drained": "red", "lost": "red"}
 
 
-def as_json(value: Any, file: TextIO | None = None) -> None:
+def print_json(value: Any, file: TextIO | None = None) -> None:
     """Print a value as one line of JSON, by default to stdout."""
     text = json.dumps(value, ensure_ascii=False)
     # json.dumps must escape unprintable characters itself: the escapes of `terminal.guard` are not valid JSON.
     print(text if text.isprintable() else json.dumps(value), file=file)
 
 
-def items_as_json(items: Iterable[Any]) -> None:
-    as_json({"items": list(items), "next_cursor": None})
+def print_json_items(items: Iterable[Any]) -> None:
+    print_json({"items": list(items), "next_cursor": None})
 
 
-def as_csv(columns: Sequence[str], rows: Iterable[Iterable[Any]], file: TextIO | None = None) -> None:
+def print_csv(columns: Sequence[str], rows: Iterable[Iterable[Any]], file: TextIO | None = None) -> None:
     """Print one line per row, by default to stdout. None becomes an empty cell."""
     print(",".join(columns), file=file)
     writer = csv.writer(file or sys.stdout, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
@@ -52,64 +52,64 @@ def as_csv(columns: Sequence[str], rows: Iterable[Iterable[Any]], file: TextIO |
 
 
 def _csv_text(text: str) -> str:
-    text = one_line(text)
+    text = escape_line(text)
     return f"'{text}" if text.lstrip().startswith(("=", "+", "-", "@")) else text  # a spreadsheet would run it as a formula
 
 
-def one_line(text: str) -> str:
-    return visible(text).replace("\n", "\\n").replace("\t", "\\t")
+def escape_line(text: str) -> str:
+    return escape_controls(text).replace("\n", "\\n").replace("\t", "\\t")
 
 
-def remark(text: str) -> None:
+def print_remark(text: str) -> None:
     """Print a remark to stderr."""
     if sys.stderr.isatty():
-        own(sys.stderr).write(RESET)  # a rank's output may have left a color on
-    print("\n".join(wrapped(visible(text), _width(sys.stderr), INDENT)), file=sys.stderr, flush=True)
+        raw_stream(sys.stderr).write(RESET)  # a rank's output may have left a color on
+    print("\n".join(wrap_text(escape_controls(text), _width(sys.stderr), INDENT)), file=sys.stderr, flush=True)
 
 
-def line(text: str) -> None:
+def print_line(text: str) -> None:
     """Print a sentence to stdout."""
-    print("\n".join(wrapped(visible(text), _width(sys.stdout), INDENT)))
+    print("\n".join(wrap_text(escape_controls(text), _width(sys.stdout), INDENT)))
 
 
-def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], cut: Iterable[str] = ()) -> None:
+def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]], cut: Iterable[str] = ()) -> None:
     """Print a table. None becomes a dash. Columns in ``cut`` may be shortened on a narrow terminal."""
-    texts = [[visible(cell(value)) for value in row] for row in rows]
-    grid = Table(columns, texts, _width(sys.stdout), [*cut])
+    texts = [[escape_controls(format_cell(value)) for value in row] for row in rows]
+    grid = TableLayout(columns, texts, _width(sys.stdout), [*cut])
     _print([(text, "bold") for text in line] for line in grid.lines(columns))
     _print([(text, _style(text)) for text in line] for row in texts for line in grid.lines(row))
 
 
-def listing(columns: Sequence[str], rows: Iterable[Sequence[Any]], optional: Sequence[str]) -> list[str]:
+def print_listing(columns: Sequence[str], rows: Iterable[Sequence[Any]], optional: Sequence[str]) -> list[str]:
     """Print a table with one line per row, and return the columns that it shows. A narrow terminal leaves out ``optional`` columns, of
     which the first is the most important."""
-    texts = [[visible(cell(value)) for value in row] for row in rows]
-    kept = fitting(columns, texts, _width(sys.stdout), optional)
-    table(shown := [columns[at] for at in kept], [[row[at] for at in kept] for row in texts])
+    texts = [[escape_controls(format_cell(value)) for value in row] for row in rows]
+    kept = choose_columns(columns, texts, _width(sys.stdout), optional)
+    print_table(shown := [columns[at] for at in kept], [[row[at] for at in kept] for row in texts])
     return shown
 
 
-def facts(pairs: Iterable[tuple[str, Any]]) -> None:
+def print_facts(pairs: Iterable[tuple[str, Any]]) -> None:
     """Print names and values, one pair a line."""
-    known = [(name, visible(cell(value))) for name, value in pairs]
+    known = [(name, escape_controls(format_cell(value))) for name, value in pairs]
     longest, width = max(len(name) for name, _ in known) + GAP, _width(sys.stdout)
     for name, text in known:
-        beside = width is None or longest_word([text]) <= width - longest
+        beside = width is None or longest_word_width([text]) <= width - longest
         room, indent = width and width - (longest if beside else INDENT), longest if beside else INDENT
-        first, *rest = wrapped(text, room) if beside else ["", *wrapped(text, room)]
+        first, *rest = wrap_text(text, room) if beside else ["", *wrap_text(text, room)]
         _print([[(name.ljust(longest), "bold"), (first, _style(text))], *([(" " * indent + line, "")] for line in rest)])
 
 
-def console() -> Console:
+def open_console() -> Console:
     """Return stdout for KeepStep's own control characters. It does not escape text."""
     from rich.console import Console  # slow to import
 
-    return Console(file=own(sys.stdout), highlight=False)
+    return Console(file=raw_stream(sys.stdout), highlight=False)
 
 
 def _print(lines: Iterable[list[tuple[str, str]]]) -> None:
     """Print lines, each a list of (text, style)."""
-    terminal = console() if sys.stdout.isatty() else None
+    terminal = open_console() if sys.stdout.isatty() else None
     for parts in lines:
         if terminal is None:
             print("".join(text for text, _ in parts).rstrip())
@@ -135,16 +135,16 @@ def _style(text: str) -> str:
     return COLORS.get(text.strip(), "")
 
 
-def cell(value: Any) -> str:
+def format_cell(value: Any) -> str:
     """Format a value for people."""
     if value is None or value == "":
         return "-"
     if isinstance(value, float):
         return f"{value:.4g}"
     if isinstance(value, dict):
-        return " ".join(f"{name}={cell(item)}" for name, item in value.items()) or "-"
+        return " ".join(f"{name}={format_cell(item)}" for name, item in value.items()) or "-"
     if isinstance(value, list):
-        return ", ".join(map(cell, value)) or "-"
+        return ", ".join(map(format_cell, value)) or "-"
     return str(value)
 
 
@@ -152,7 +152,7 @@ def parse_time(at: str) -> datetime:
     return datetime.fromisoformat(at.replace("Z", "+00:00"))  # Python 3.10 does not know Z
 
 
-def when(at: str | None) -> str | None:
+def format_time(at: str | None) -> str | None:
     """Format an API time in the local time zone, such as `Nov 30 22:01:02`. Other years than this one are named."""
     if at is None:
         return None
@@ -161,32 +161,32 @@ def when(at: str | None) -> str | None:
     return f"{time:%b} {time.day}{year} {time:%H:%M:%S}"
 
 
-def age(at: str) -> str:
+def format_age(at: str) -> str:
     """Format the time since ``at``."""
     return format_duration(round((datetime.now(timezone.utc) - parse_time(at)).total_seconds()))
 
 
-def until(at: str) -> str:
+def format_time_until(at: str) -> str:
     """Format the time until ``at``."""
     return format_duration(round((parse_time(at) - datetime.now(timezone.utc)).total_seconds()))
 
 
-def closing_remarks(job: Job) -> None:
+def print_closing_remarks(job: Job) -> None:
     """Print the warnings of an ended job to stderr, and then what to do next."""
     for text in format_warnings(job["warnings"]):
-        remark(f"warning: {text}")
+        print_remark(f"warning: {text}")
     if job.get("next_step"):  # an older server gives none
-        remark(f"next step: {job['next_step']}")
+        print_remark(f"next step: {job['next_step']}")
 
 
-def upload(summary: dict[str, Any]) -> None:
+def print_upload_summary(summary: dict[str, Any]) -> None:
     """Print what is uploaded of a working directory, and the largest files and folders that are not."""
     files = summary["files"]
-    remark(f"upload: {files} file{'' if files == 1 else 's'}, {format_bytes(summary['bytes'])}")
+    print_remark(f"upload: {files} file{'' if files == 1 else 's'}, {format_bytes(summary['bytes'])}")
     for item in summary["left_out"][:MAX_LEFT_OUT]:
-        remark(f"left out: {item['path']}, {'at least ' if item['at_least'] else ''}{format_bytes(item['bytes'])}: {item['rule']}")
+        print_remark(f"left out: {item['path']}, {'at least ' if item['at_least'] else ''}{format_bytes(item['bytes'])}: {item['rule']}")
     if (more := summary["left_out_count"] - MAX_LEFT_OUT) > 0:
-        remark(f"left out: {more} more")
+        print_remark(f"left out: {more} more")
 
 
 def format_event(event: Mapping[str, Any]) -> str:
@@ -199,7 +199,7 @@ def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:
     for warning in warnings:
         reason, text = warning["reason"], format_event(warning)
         if reason in RECURRING:
-            texts[reason] = f"{text} ({when(warning['at'])}{', and earlier' * (reason in texts)})"
+            texts[reason] = f"{text} ({format_time(warning['at'])}{', and earlier' * (reason in texts)})"
         else:
             texts[text] = text
     return [*texts.values()]

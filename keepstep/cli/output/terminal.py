@@ -1,7 +1,7 @@
 """Escapes control characters in text from jobs, files and servers, which could otherwise manipulate the terminal.
 
-Invariant: after ``guard``, everything printed to stdout and stderr is escaped. Two outputs bypass it: the streams that ``own`` returns,
-for KeepStep's own control characters, and logs, which keep their colors.
+Invariant: after ``guard_streams``, everything printed to stdout and stderr is escaped. Two outputs bypass it: the streams that
+``raw_stream`` returns, for KeepStep's own control characters, and logs, which keep their colors.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterable
 from typing import Any, TextIO
 
-from keepstep.common.validation.invisible_characters import escaped, is_hidden
+from keepstep.common.validation.invisible_characters import escape_character, is_hidden
 
 RESET = "\x1b[0m"
 LONGEST_SEQUENCE = 4096  # characters; a longer one that is split between chunks is shown as text
@@ -23,19 +23,19 @@ _CONTROL = re.compile(  # starts with a single character class, which makes the 
 _CUT = re.compile(r"\x1b(?:\[[0-?]*[ -/]*|[\]PX^_][^\x07\x1b\n]*\x1b?|[ -/]*)\Z")
 
 
-def visible(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Escape control characters, direction marks and zero-width characters, except newlines and tabs."""
-    return text if text.isprintable() else "".join(c if c in "\n\t" or not is_hidden(c) else escaped(c) for c in text)
+    return text if text.isprintable() else "".join(c if c in "\n\t" or not is_hidden(c) else escape_character(c) for c in text)
 
 
-class _Guarded:
+class _EscapingStream:
     """A text stream that escapes control characters."""
 
     def __init__(self, stream: TextIO) -> None:
         self.own = stream
 
     def write(self, text: str) -> int:
-        return self.own.write(visible(text))
+        return self.own.write(escape_controls(text))
 
     def writelines(self, lines: Iterable[str]) -> None:
         for line in lines:
@@ -45,27 +45,27 @@ class _Guarded:
         return getattr(self.own, name)
 
 
-def guard() -> None:
+def guard_streams() -> None:
     """Escape control characters, and characters that the terminal cannot encode, on stdout and stderr."""
     for name in ("stdout", "stderr"):
-        stream = own(getattr(sys, name))
+        stream = raw_stream(getattr(sys, name))
         stream.reconfigure(errors="backslashreplace")  # type: ignore[attr-defined]
-        setattr(sys, name, _Guarded(stream))
+        setattr(sys, name, _EscapingStream(stream))
 
 
-def own(stream: TextIO) -> TextIO:
+def raw_stream(stream: TextIO) -> TextIO:
     """Return the stream below the guard."""
-    return stream.own if isinstance(stream, _Guarded) else stream
+    return stream.own if isinstance(stream, _EscapingStream) else stream
 
 
-class Log:
+class LogPrinter:
     """Prints the output of ranks, in chunks that may end anywhere. Unless ``raw``, it keeps colors, drops other escape sequences, and
     escapes other control characters."""
 
     def __init__(self, raw: bool = False) -> None:
         self._raw = raw
         self._cut = ""  # an incomplete escape sequence at the end of the last chunk
-        self._out = own(sys.stdout)
+        self._out = raw_stream(sys.stdout)
 
     def write(self, text: str) -> None:
         self._out.write(text if self._raw else self._whole(self._cut + text))
@@ -73,14 +73,14 @@ class Log:
     def _whole(self, text: str) -> str:
         cut = _CUT.search(text, max(0, len(text) - LONGEST_SEQUENCE))
         self._cut = cut[0] if cut else ""
-        return colors_only(text.removesuffix(self._cut))
+        return keep_only_colors(text.removesuffix(self._cut))
 
     def end(self) -> None:
         """Write the rest and reset the colors."""
-        self._out.write(colors_only(self._cut) + (RESET if self._out.isatty() else ""))
+        self._out.write(keep_only_colors(self._cut) + (RESET if self._out.isatty() else ""))
         self._cut = ""
 
 
-def colors_only(text: str) -> str:
+def keep_only_colors(text: str) -> str:
     """Drop escape sequences except colors, and escape control characters except carriage returns."""
-    return _CONTROL.sub(lambda found: "" if len(found[0]) > 1 else escaped(found[0]), text)
+    return _CONTROL.sub(lambda found: "" if len(found[0]) > 1 else escape_character(found[0]), text)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
-from keepstep.client.resources.base import PAGE, BaseClient, path_of
+from keepstep.client.resources.base import PAGE, BaseClient, resource_path
 
 if TYPE_CHECKING:
     from keepstep.schemas import AuditEntry, ChangedUser, NewToken, NewUser, Preemption, Project, Token, User
 
 
-class PeopleClient(BaseClient):
+class AccountClient(BaseClient):
     """Only an admin may manage users and projects, and read the audit log."""
 
     def me(self) -> User:
@@ -27,10 +27,10 @@ class PeopleClient(BaseClient):
 
     def change_user(self, name: str, role: str | None = None, projects: Sequence[str] = ()) -> ChangedUser:
         """Change a user's role, or replace their projects."""
-        return cast("ChangedUser", self._server.post(path_of("users", name), {"role": role, "projects": [*projects]}))
+        return cast("ChangedUser", self._server.post(resource_path("users", name), {"role": role, "projects": [*projects]}))
 
     def remove_user(self, name: str) -> None:
-        self._server.delete(path_of("users", name))
+        self._server.delete(resource_path("users", name))
 
     def tokens(self) -> Sequence[Token]:
         """Return your tokens, or those of all users if you are an admin."""
@@ -40,7 +40,7 @@ class PeopleClient(BaseClient):
         return cast("NewToken", self._server.post("/tokens", {"name": name, "user": user, "days": days}))
 
     def revoke_token(self, token_id: str) -> None:
-        self._server.delete(path_of("tokens", token_id))
+        self._server.delete(resource_path("tokens", token_id))
 
     def projects(self) -> Sequence[Project]:
         """Return all projects with their quota, use and queue."""
@@ -48,10 +48,10 @@ class PeopleClient(BaseClient):
 
     def set_project(self, name: str, **changes: Any) -> Project:
         """Create a project, or change its ``quota``, ``limit``, ``weight``, ``paths`` or ``unix_user``."""
-        return cast("Project", self._server.post(path_of("projects", name), changes, idempotent=True))
+        return cast("Project", self._server.post(resource_path("projects", name), changes, idempotent=True))
 
     def remove_project(self, name: str) -> None:
-        self._server.delete(path_of("projects", name))
+        self._server.delete(resource_path("projects", name))
 
     def preemptions(self) -> Iterator[Preemption]:
         """Yield who preempted whom, newest first."""

@@ -7,9 +7,9 @@ from urllib.parse import quote
 
 from typing_extensions import Self
 
-from keepstep.client.discovery import Found, find
+from keepstep.client.discovery import ServerAddress, find_server
 from keepstep.client.errors import BadInput
-from keepstep.client.transport import Transport
+from keepstep.client.transport import HttpTransport
 
 PAGE = 200  # items of a list that are asked for at once
 
@@ -22,8 +22,8 @@ class BaseClient:
     ) -> None:
         self._named = state_dir, address, token
         self._reason = reason
-        self._found: Found | None = None
-        self._transport: Transport | None = None
+        self._found: ServerAddress | None = None
+        self._transport: HttpTransport | None = None
 
     def __enter__(self) -> Self:
         return self
@@ -43,16 +43,16 @@ class BaseClient:
         return self._server.address
 
     @property
-    def _server(self) -> Transport:
+    def _server(self) -> HttpTransport:
         """Looked up for each call: a server that was started again may listen at another port."""
-        found = find(*self._named)
+        found = find_server(*self._named)
         if self._transport is None or found != self._found:
             self.close()
-            self._found, self._transport = found, Transport(*found, reason=self._reason)
+            self._found, self._transport = found, HttpTransport(*found, reason=self._reason)
         return self._transport
 
 
-def path_of(kind: str, name: str) -> str:
+def resource_path(kind: str, name: str) -> str:
     """Return the path of a named object. Raises BadInput for a name that would lead to another route."""
     if name in ("", ".", "..") or "/" in name:
         raise BadInput(f"name: {name!r} is not a valid name; use lowercase letters, digits and . _ -")

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, cast
 
-from keepstep.client.resources.base import PAGE, BaseClient, path_of
+from keepstep.client.resources.base import PAGE, BaseClient, resource_path
 
 if TYPE_CHECKING:
     from keepstep.schemas import NewTarget, Target, TargetTest
 
 
-class TargetClient(BaseClient):
+class ReceiverClient(BaseClient):
     """Only operators and admins may see and change targets."""
 
     def targets(self) -> Sequence[Target]:
@@ -24,11 +24,11 @@ class TargetClient(BaseClient):
 
     def change_target(self, name: str, events: Sequence[str]) -> Target:
         """Replace the events that a target gets. No ``events``: all."""
-        return cast("Target", self._server.post(path_of("targets", name), {"events": [*events]}, idempotent=True))
+        return cast("Target", self._server.post(resource_path("targets", name), {"events": [*events]}, idempotent=True))
 
     def test_target(self, name: str) -> TargetTest:
         """Send a test notice, and return whether the receiver accepted it."""
-        return cast("TargetTest", self._server.post(f"{path_of('targets', name)}/test"))
+        return cast("TargetTest", self._server.post(f"{resource_path('targets', name)}/test"))
 
     def remove_target(self, name: str) -> None:
-        self._server.delete(path_of("targets", name))
+        self._server.delete(resource_path("targets", name))

@@ -21,9 +21,9 @@ class UploadClient(BaseClient):
         Sends only what the server lacks, so a second call continues the first. Waits 10 minutes for a server that goes away meanwhile.
         ``on_progress`` is called with "reading", "sending" or "waiting", the bytes done, and the bytes in all. Raises BadInput.
         """
-        from keepstep.client.transfer.upload import send
+        from keepstep.client.transfer.upload import send_upload
 
-        return send(lambda: self._server, Path(path), on_progress or (lambda *_: None))
+        return send_upload(lambda: self._server, Path(path), on_progress or (lambda *_: None))
 
     def uploads(self) -> Sequence[Upload]:
         """Return all uploads, newest first."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO
 
 from keepstep.client.errors import BadInput
-from keepstep.client.submission.file_selection import Found, Survey, survey
+from keepstep.client.submission.file_selection import FolderSurvey, IncludedFile, survey_folder
 from keepstep.common.formatting.units import format_mib
 from keepstep.common.validation.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
 
@@ -25,30 +25,32 @@ EPOCH = (1980, 1, 1, 0, 0, 0)  # the oldest time that a zip can hold
 
 
 @dataclass
-class Packed:
+class PackedBundle:
     """A finished bundle in a temporary file that vanishes when it is closed."""
 
     sha256: str
     file: IO[bytes]
 
 
-def pack(folder: Path) -> Packed:
+def pack_folder(folder: Path) -> PackedBundle:
     """The bundle of a folder. Raises BadInput."""
-    return packed(within_limits(survey(folder)))
+    return pack_survey(check_bundle_limits(survey_folder(folder)))
 
 
-def packed(found: Survey) -> Packed:
+def pack_survey(found: FolderSurvey) -> PackedBundle:
     """The bundle of what was found. Raises BadInput."""
     target = tempfile.TemporaryFile(prefix="keepstep-pack-")  # noqa: SIM115 - handed to the caller
     try:
         with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED, compresslevel=6) as archive:
             for file in found.files:
-                _add(archive, file)
+                _add_file(archive, file)
             for name in found.folders:
                 _add_folder(archive, name)
         size = target.tell()
         if size > MAX_PACKED:
-            raise BadInput(f"working_dir: packs to {format_mib(size)}; the limit is {format_mib(MAX_PACKED)}. {_largest(found.files)}")
+            raise BadInput(
+                f"working_dir: packs to {format_mib(size)}; the limit is {format_mib(MAX_PACKED)}. {_describe_largest(found.files)}"
+            )
         target.seek(0)
         digest = hashlib.sha256()
         while block := target.read(1 << 20):
@@ -57,17 +59,18 @@ def packed(found: Survey) -> Packed:
     except BaseException:
         target.close()
         raise
-    return Packed(digest.hexdigest(), target)
+    return PackedBundle(digest.hexdigest(), target)
 
 
-def within_limits(found: Survey) -> Survey:
+def check_bundle_limits(found: FolderSurvey) -> FolderSurvey:
     """The same. Raises BadInput where it cannot be a bundle."""
     files = found.files
     if len(files) + len(found.folders) > MAX_ENTRIES:
-        raise BadInput(f"working_dir: has {len(files)} files; the limit is {MAX_ENTRIES}. {_largest(files)}")
+        raise BadInput(f"working_dir: has {len(files)} files; the limit is {MAX_ENTRIES}. {_describe_largest(files)}")
     if found.size > MAX_UNPACKED:
         raise BadInput(
-            f"working_dir: has {format_mib(found.size)} in {len(files)} files; the limit is {format_mib(MAX_UNPACKED)}. {_largest(files)}"
+            f"working_dir: has {format_mib(found.size)} in {len(files)} files; the limit is {format_mib(MAX_UNPACKED)}. "
+            f"{_describe_largest(files)}"
         )
     clash = next((f.name for f in files if f.name == "keepstep.py" or f.name.startswith("keepstep/")), None)
     if clash is not None:
@@ -75,7 +78,7 @@ def within_limits(found: Survey) -> Survey:
     return found
 
 
-def _largest(files: tuple[Found, ...]) -> str:
+def _describe_largest(files: tuple[IncludedFile, ...]) -> str:
     """The five largest paths, whole folders at the top level taken as one."""
     sizes: dict[str, int] = {}
     for found in files:
@@ -88,7 +91,7 @@ def _largest(files: tuple[Found, ...]) -> str:
     return f"Largest: {listed}. Leave what the job does not need out with .keepstepignore; send data with `keepstep upload`"
 
 
-def _add(archive: zipfile.ZipFile, found: Found) -> None:
+def _add_file(archive: zipfile.ZipFile, found: IncludedFile) -> None:
     """Add one file; exactly the size that was counted, so that a file that changes meanwhile is noticed."""
     info = zipfile.ZipInfo(found.name, EPOCH)
     info.compress_type = zipfile.ZIP_DEFLATED

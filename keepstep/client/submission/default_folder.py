@@ -52,7 +52,7 @@ def refuse_written_secrets(written: Mapping[str, Any]) -> None:
 
 def _names_local_code(command: Any, folder: Path) -> bool:
     try:
-        words = command_line.words(command) if isinstance(command, str) else [str(word) for word in command]
+        words = command_line.split_command(command) if isinstance(command, str) else [str(word) for word in command]
     except (TypeError, ValueError):  # the server explains a bad command
         return False
     if words and _runs_relative_script(words):

@@ -33,7 +33,7 @@ WEIGH_S = 1.0  # for the sizes of folders that are left out, which may hold mill
 
 
 @dataclass(frozen=True)
-class Found:
+class IncludedFile:
     """A file to pack: ``name`` as in the zip, size in bytes."""
 
     name: str
@@ -42,7 +42,7 @@ class Found:
 
 
 @dataclass(frozen=True)
-class LeftOut:
+class ExcludedPath:
     """What is not uploaded: a file, a folder (``data/``) or many files of one kind (``data/*.npy``). ``size``: bytes; ``at_least``: it may
     be more."""
 
@@ -53,12 +53,12 @@ class LeftOut:
 
 
 @dataclass(frozen=True)
-class Survey:
+class FolderSurvey:
     """``files`` by name; ``folders``: those that no file brings along; ``left_out``: the largest first."""
 
-    files: tuple[Found, ...]
+    files: tuple[IncludedFile, ...]
     folders: tuple[str, ...]
-    left_out: tuple[LeftOut, ...]
+    left_out: tuple[ExcludedPath, ...]
 
     @property
     def size(self) -> int:
@@ -100,44 +100,44 @@ class _IgnoreFile:
 
 
 @dataclass(frozen=True)
-class _Folder:
+class _PendingFolder:
     path: Path
     prefix: str  # of the names of what is in it
     above: tuple[Path, ...]  # the real folders on the way down, itself included
     rules: tuple[_IgnoreFile, ...]
 
 
-def survey(root: Path) -> Survey:
+def survey_folder(root: Path) -> FolderSurvey:
     """Looks through a folder and reads no file but those with rules. Raises BadInput."""
     if not root.is_dir():
         raise BadInput(f"working_dir: {root} is not a folder")
-    files: list[Found] = []
+    files: list[IncludedFile] = []
     folders: set[str] = set()
-    left_out: list[LeftOut] = []
+    left_out: list[ExcludedPath] = []
     deadline = time.monotonic() + WEIGH_S
     for name, entry, rule in _walk(root):
         if rule is not None:
-            left_out.append(LeftOut(name, rule, *_weigh(entry, deadline)))
+            left_out.append(ExcludedPath(name, rule, *_measure_size(entry, deadline)))
         if not name.endswith("/"):
-            files += [] if rule is not None else [_file(entry, name)]
+            files += [] if rule is not None else [_describe_file(entry, name)]
         elif entry.name not in NOT_MADE and not name.startswith(OURS) and _can_be_packed(name):
             folders.update([name] if rule is None else [name, *_folders_below(entry.path, name)])
     made = {f"{path}/" for found in files for path in _parents(found.name)}
     made |= {f"{path}/" for folder in folders for path in _parents(folder.rstrip("/"))}
-    largest = sorted(_by_kind(left_out), key=lambda item: (-item.size, item.name))
-    return Survey(tuple(sorted(files, key=lambda found: found.name)), tuple(sorted(folders - made)), tuple(largest))
+    largest = sorted(_group_by_kind(left_out), key=lambda item: (-item.size, item.name))
+    return FolderSurvey(tuple(sorted(files, key=lambda found: found.name)), tuple(sorted(folders - made)), tuple(largest))
 
 
-def _by_kind(left_out: list[LeftOut]) -> Iterator[LeftOut]:
+def _group_by_kind(left_out: list[ExcludedPath]) -> Iterator[ExcludedPath]:
     """Many files of one kind in one folder as one, such as `data/*.npy`."""
-    kinds: dict[tuple[str, str], list[LeftOut]] = {}
+    kinds: dict[tuple[str, str], list[ExcludedPath]] = {}
     for item in left_out:
         folder, slash, last = item.name.rpartition("/")
         suffix = os.path.splitext(last)[1]
         kinds.setdefault((f"{folder}{slash}*{suffix}" if suffix else item.name, item.rule), []).append(item)
     for (name, rule), items in kinds.items():
         if len(items) > MANY:
-            yield LeftOut(name, rule, sum(item.size for item in items), any(item.at_least for item in items))
+            yield ExcludedPath(name, rule, sum(item.size for item in items), any(item.at_least for item in items))
         else:
             yield from items
 
@@ -174,14 +174,14 @@ def _parents(name: str) -> Iterator[str]:
 
 def _walk(root: Path) -> Iterator[tuple[str, os.DirEntry[str], str | None]]:
     """(name, entry, the rule that leaves it out or None). A folder is entered once on each way down, so loops of links end in an error."""
-    pending = [_Folder(root, "", (root.resolve(),), ())]
+    pending = [_PendingFolder(root, "", (root.resolve(),), ())]
     while pending:
         folder = pending.pop()
-        rules = (*folder.rules, *_rules(folder.path, folder.prefix))
-        for entry in _listed(folder.path):
+        rules = (*folder.rules, *_read_ignore_files(folder.path, folder.prefix))
+        for entry in _list_entries(folder.path):
             is_folder = _is_folder(entry)
             name = f"{folder.prefix}{entry.name}{'/' if is_folder else ''}"
-            rule = _rule(rules, name, entry.name)
+            rule = _find_ignore_rule(rules, name, entry.name)
             if rule is None and entry.is_symlink():
                 _check_link(root, entry.path, name)
             yield name, entry, rule
@@ -190,7 +190,7 @@ def _walk(root: Path) -> Iterator[tuple[str, os.DirEntry[str], str | None]]:
                 if target in folder.above:
                     text = f"working_dir: {name.rstrip('/')} is a link to a folder above it; remove it or list it in .keepstepignore"
                     raise BadInput(text)
-                pending.append(_Folder(Path(entry.path), name, (*folder.above, target), rules))
+                pending.append(_PendingFolder(Path(entry.path), name, (*folder.above, target), rules))
 
 
 def _check_link(root: Path, link: str, name: str) -> None:
@@ -202,7 +202,7 @@ def _check_link(root: Path, link: str, name: str) -> None:
         raise BadInput(f"working_dir: {name.rstrip('/')} is a link to {target}, which is outside the folder. {remedy}")
 
 
-def _rule(rules: tuple[_IgnoreFile, ...], name: str, last: str) -> str | None:
+def _find_ignore_rule(rules: tuple[_IgnoreFile, ...], name: str, last: str) -> str | None:
     """As git does: the rule nearest to the file that says anything about it decides."""
     if last == ALWAYS_LEFT_OUT:
         return "never uploaded"
@@ -210,7 +210,7 @@ def _rule(rules: tuple[_IgnoreFile, ...], name: str, last: str) -> str | None:
     return verdict[1] if verdict is not None and verdict[0] else None
 
 
-def _weigh(entry: os.DirEntry[str], deadline: float) -> tuple[int, bool]:
+def _measure_size(entry: os.DirEntry[str], deadline: float) -> tuple[int, bool]:
     """(bytes, whether there may be more). What cannot be read counts nothing, since it is left out anyway."""
     total, pending = 0, [entry]
     while pending:
@@ -228,7 +228,7 @@ def _weigh(entry: os.DirEntry[str], deadline: float) -> tuple[int, bool]:
     return total, False
 
 
-def _listed(folder: Path) -> list[os.DirEntry[str]]:
+def _list_entries(folder: Path) -> list[os.DirEntry[str]]:
     try:
         with os.scandir(folder) as entries:
             return sorted(entries, key=lambda entry: entry.name)
@@ -237,14 +237,14 @@ def _listed(folder: Path) -> list[os.DirEntry[str]]:
 
 
 def _is_folder(entry: os.DirEntry[str]) -> bool:
-    """What cannot be followed counts as a file: it may be ignored, else ``_file`` says why."""
+    """What cannot be followed counts as a file: it may be ignored, else ``_describe_file`` says why."""
     try:
         return entry.is_dir()
     except OSError:
         return False
 
 
-def _file(entry: os.DirEntry[str], name: str) -> Found:
+def _describe_file(entry: os.DirEntry[str], name: str) -> IncludedFile:
     remedy = "remove it or list it in .keepstepignore"
     try:
         info = entry.stat()
@@ -261,10 +261,10 @@ def _file(entry: os.DirEntry[str], name: str) -> Found:
         raise BadInput(f"working_dir: {name!r} has no valid UTF-8 name; rename it or list it in .keepstepignore") from None
     if "\\" in name:
         raise BadInput(f"working_dir: {name} has a backslash in its name; rename it or list it in .keepstepignore")
-    return Found(name, Path(entry.path), info.st_size)
+    return IncludedFile(name, Path(entry.path), info.st_size)
 
 
-def _rules(folder: Path, prefix: str) -> list[_IgnoreFile]:
+def _read_ignore_files(folder: Path, prefix: str) -> list[_IgnoreFile]:
     for candidate in IGNORE_FILES:
         path = folder / candidate
         if path.is_file():

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from keepstep.command.command_line import find_python_program, words
+from keepstep.command.command_line import find_python_program, split_command
 from keepstep.command.import_scan import IMPORTS, ImportScan
 from keepstep.command.translation import find_tool
 from keepstep.frameworks import registry
@@ -22,17 +22,17 @@ def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]
         return {}
     try:
         if spec.get("strategy"):
-            return {"framework": registry.framework_of(spec["strategy"])}
-        command = words(spec["command"]) if isinstance(spec["command"], str) else [*map(str, spec["command"])]
+            return {"framework": registry.framework_of_strategy(spec["strategy"])}
+        command = split_command(spec["command"]) if isinstance(spec["command"], str) else [*map(str, spec["command"])]
         if find_tool(command):
             return {"framework": "pytorch"}
-        framework = framework_of(command, folder) if folder else "plain"
+        framework = guess_framework(command, folder) if folder else "plain"
     except (ValueError, LookupError, TypeError, OSError):  # the server explains a bad spec
         return {}
     return {"framework": framework} | ({"strategy": "auto"} if framework == "pytorch" else {})  # one rank runs as it does alone
 
 
-def framework_of(command: Sequence[str], folder: Path) -> str:
+def guess_framework(command: Sequence[str], folder: Path) -> str:
     """Return the only framework that the script imports, directly or through modules in ``folder``. Else return "plain"."""
     found = _find_frameworks(command, folder, with_optional=True)
     if len(found) > 1:  # a library of models may have readers for the files of other frameworks

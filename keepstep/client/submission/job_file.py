@@ -19,13 +19,13 @@ from typing import Any
 import yaml
 
 from keepstep.client.errors import BadInput
-from keepstep.client.submission.bundle import within_limits
+from keepstep.client.submission.bundle import check_bundle_limits
 from keepstep.client.submission.default_folder import needs_folder, refuse_written_secrets
-from keepstep.client.submission.file_selection import Survey, survey
+from keepstep.client.submission.file_selection import FolderSurvey, survey_folder
 from keepstep.client.submission.framework_detection import guess_fields
-from keepstep.client.submission.yaml_text import MAX_WRITTEN, Loader, explain
+from keepstep.client.submission.yaml_text import MAX_WRITTEN, RestrictedYamlLoader, explain_yaml_error
 from keepstep.command.translation import DEFAULT_CONFIG, parse_launch
-from keepstep.common.validation.duplicate_keys import TWICE, Pairs, doubled
+from keepstep.common.validation.duplicate_keys import TWICE, KeyValuePairs, find_duplicate_keys
 from keepstep.common.validation.env_expansion import escape_dollars
 from keepstep.common.validation.field_paths import ENTRIES, GOAL_REQUIRED, lacks_goal, split_field_name
 from keepstep.common.validation.json_limits import has_more_entries
@@ -35,46 +35,46 @@ MAX_DUPLICATES = 200  # to report; aliases can repeat one very often
 AS_WRITTEN = ("command", "env")  # their numbers become text, so that 0.10 and 007 stay what they are
 
 
-class _AsWritten(Loader):
+class _PairsLoader(RestrictedYamlLoader):
     """Mappings as Pairs, with what they merge (`<<`) as a name like others."""
 
 
-_AsWritten.add_constructor("tag:yaml.org,2002:map", lambda loader, node: Pairs(loader.construct_pairs(node, deep=True)))
-_AsWritten.add_constructor("tag:yaml.org,2002:merge", lambda loader, node: node.value)
+_PairsLoader.add_constructor("tag:yaml.org,2002:map", lambda loader, node: KeyValuePairs(loader.construct_pairs(node, deep=True)))
+_PairsLoader.add_constructor("tag:yaml.org,2002:merge", lambda loader, node: node.value)
 
 
-class _NumbersAsText(Loader):
+class _NumbersAsTextLoader(RestrictedYamlLoader):
     """Numbers and booleans as they are written."""
 
 
 for _tag in ("int", "float", "bool"):
-    _NumbersAsText.add_constructor(f"tag:yaml.org,2002:{_tag}", lambda loader, node: node.value)
+    _NumbersAsTextLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", lambda loader, node: node.value)
 
 
 @dataclass(frozen=True)
-class JobFile:
+class LoadedJobSpec:
     """``spec``: as the server takes it, without ``working_dir``. ``upload``: what of that folder the job gets; None: there is none."""
 
     spec: dict[str, Any]
-    upload: Survey | None
+    upload: FolderSurvey | None
     skips_folder: bool = False  # the file names no code, and the default of ``working_dir`` uploads none
     guessed: dict[str, str] | None = None  # the fields of ``spec`` that come from the script's imports
 
 
-def read(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | None = None) -> JobFile:
+def read_job_file(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | None = None) -> LoadedJobSpec:
     """Read a job spec: a dictionary, or the path of a file in YAML or JSON (``-``: standard input).
 
     ``working_dir`` is relative to the file, else to the current folder. A null in ``env`` or ``secrets`` takes its value from the
-    environment of this process. ``changes``: see ``changed``. Raises BadInput with one line for each bad field.
+    environment of this process. ``changes``: see ``apply_changes``. Raises BadInput with one line for each bad field.
     """
     if isinstance(source, Mapping):
         spec, base = dict(source), Path()
     else:
         path = Path(source)
-        spec, base = _parsed(path), Path() if str(path) == "-" else path.parent
+        spec, base = _parse_file(path), Path() if str(path) == "-" else path.parent
     written = dict(spec)
     if changes:
-        spec, base = changed(spec, changes), Path() if "working_dir" in changes else base
+        spec, base = apply_changes(spec, changes), Path() if "working_dir" in changes else base
     is_file = not isinstance(source, Mapping) and Path(source).is_file()
     if is_file and "working_dir" not in spec and needs_folder(spec, base):
         refuse_written_secrets(written)
@@ -83,14 +83,14 @@ def read(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | No
     folder = spec.pop("working_dir", None)
     if folder is not None and spec.get("bundle") is not None:
         raise BadInput("working_dir: give either working_dir or bundle, not both")
-    if wrong := [*_fill(spec, "env"), *_fill(spec, "secrets"), *_local_settings(spec)]:
+    if wrong := [*_fill_from_environment(spec, "env"), *_fill_from_environment(spec, "secrets"), *_local_settings(spec)]:
         raise BadInput(*wrong)
-    upload = None if folder is None else look(folder, base)
+    upload = None if folder is None else survey_working_dir(folder, base)
     guessed = guess_fields(spec, None if folder is None else base / Path(folder).expanduser())
-    return JobFile(spec | guessed, upload, skips_folder, guessed)
+    return LoadedJobSpec(spec | guessed, upload, skips_folder, guessed)
 
 
-def changed(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+def apply_changes(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``spec`` with new values by dotted name. As in a retry, a mapping changes only the entries that it names. Raises BadInput."""
     if lacks_goal(changes):
         raise BadInput(f"sweep.metric.goal: {GOAL_REQUIRED}")
@@ -117,14 +117,14 @@ def changed(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, An
     return new
 
 
-def look(folder: object, base: Path | None = None) -> Survey:
+def survey_working_dir(folder: object, base: Path | None = None) -> FolderSurvey:
     """Find what of a folder would be uploaded. ``base``: where a relative path begins. Raises BadInput."""
     if not (isinstance(folder, str | Path) and str(folder)):
         raise BadInput("working_dir: must be a path, relative to the job file")
-    return within_limits(survey((base or Path()) / Path(folder).expanduser()))
+    return check_bundle_limits(survey_folder((base or Path()) / Path(folder).expanduser()))
 
 
-def _fill(spec: dict[str, Any], section: str) -> list[str]:
+def _fill_from_environment(spec: dict[str, Any], section: str) -> list[str]:
     """Take the values that are null from this process's environment. Return a line for each that is not there."""
     values = spec.get(section)
     if not isinstance(values, dict):
@@ -154,21 +154,21 @@ def _is_name(name: object) -> bool:
     return isinstance(name, str) and name.isascii() and name.isidentifier()
 
 
-def _parsed(path: Path) -> dict[str, Any]:
+def _parse_file(path: Path) -> dict[str, Any]:
     try:
-        return parse(_text(path), str(path))
+        return parse_job_file(_read_text(path), str(path))
     except OSError as error:
         raise BadInput(f"{path}: cannot be read ({error.strerror})") from error
     except UnicodeDecodeError as error:
-        raise BadInput(f"{path}: not valid YAML: {explain(error)}") from None
+        raise BadInput(f"{path}: not valid YAML: {explain_yaml_error(error)}") from None
 
 
-def parse(text: str, source: str) -> dict[str, Any]:
+def parse_job_file(text: str, source: str) -> dict[str, Any]:
     """Parse YAML or JSON without reading any file or variable. ``source``: what errors call the text. Raises BadInput."""
     try:
-        spec, twice = _loaded(text)
+        spec, twice = _load_spec(text)
     except yaml.YAMLError as error:
-        raise BadInput(f"{source}: not valid YAML: {explain(error)}") from None
+        raise BadInput(f"{source}: not valid YAML: {explain_yaml_error(error)}") from None
     if not isinstance(spec, dict):
         raise BadInput(f"{source}: must be a mapping of fields such as framework and command")
     if twice:
@@ -181,7 +181,7 @@ def _without_secrets(field: str) -> str:
     return field if section != "secrets" or _is_name(name) else section
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     with nullcontext(sys.stdin) if str(path) == "-" else path.open(encoding="utf-8") as file:
         text = file.read(LARGEST + 1)
     if len(text) > LARGEST:
@@ -189,16 +189,18 @@ def _text(path: Path) -> str:
     return text
 
 
-def _loaded(text: str) -> tuple[Any, list[str]]:
+def _load_spec(text: str) -> tuple[Any, list[str]]:
     """The spec, and the names in it that occur twice. JSON by its own rules: YAML would not join the halves of an escaped emoji."""
     if not has_more_entries(text.encode(errors="replace"), MAX_WRITTEN):  # otherwise the YAML loader stops at that limit
         with suppress(ValueError, RecursionError):
-            return load_json(text), _list_duplicates(json.loads(text, object_pairs_hook=Pairs))
-    return _with_text(yaml.load(text, Loader), yaml.load(text, _NumbersAsText)), _list_duplicates(yaml.load(text, _AsWritten))
+            return load_json(text), _list_duplicates(json.loads(text, object_pairs_hook=KeyValuePairs))
+    return _with_text(yaml.load(text, RestrictedYamlLoader), yaml.load(text, _NumbersAsTextLoader)), _list_duplicates(
+        yaml.load(text, _PairsLoader)
+    )
 
 
 def _list_duplicates(written: Any) -> list[str]:
-    return list(islice(doubled(written), MAX_DUPLICATES))
+    return list(islice(find_duplicate_keys(written), MAX_DUPLICATES))
 
 
 def load_json(text: str | bytes | bytearray) -> Any:

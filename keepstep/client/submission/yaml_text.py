@@ -1,6 +1,7 @@
 """YAML as job files and `--set` use it: the values of JSON, within limits that protect memory and stack.
 
-Invariant: whatever a text holds, loading it ends soon, with a value or with a ``yaml.YAMLError``, of which ``explain`` names the place.
+Invariant: whatever a text holds, loading it ends soon, with a value or with a ``yaml.YAMLError``, of which ``explain_yaml_error`` names the
+place.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ LONGEST_TAG = 100  # characters; %TAG copies its prefix into every node that use
 TAGS = {f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "seq", "map")}
 
 
-class NotAccepted(yaml.MarkedYAMLError):
+class RejectedYamlError(yaml.MarkedYAMLError):
     """Valid YAML that is not accepted; ``problem`` says why."""
 
 
-class Loader(yaml.SafeLoader):
+class RestrictedYamlLoader(yaml.SafeLoader):
     """Without dates and the like: they have no place in JSON, and `name: 2026-01-31` means the text."""
 
     yaml_constructors: ClassVar = {tag: make for tag, make in yaml.SafeLoader.yaml_constructors.items() if tag is None or tag in TAGS}
@@ -37,9 +38,9 @@ class Loader(yaml.SafeLoader):
         self._written += 1
         if self._written > MAX_WRITTEN:
             problem = f"more than {MAX_WRITTEN} names and values; put long lists into a file of the code"
-            raise NotAccepted(problem=problem, problem_mark=event.start_mark)
+            raise RejectedYamlError(problem=problem, problem_mark=event.start_mark)
         if len(getattr(event, "tag", None) or "") > LONGEST_TAG:
-            raise NotAccepted(problem="unknown tag (!); put text that starts with ! into quotes", problem_mark=event.start_mark)
+            raise RejectedYamlError(problem="unknown tag (!); put text that starts with ! into quotes", problem_mark=event.start_mark)
         self._level += 1
         node = super().compose_node(parent, index) if self._level <= LEVELS else None
         self._level -= 1
@@ -48,7 +49,7 @@ class Loader(yaml.SafeLoader):
             self._extents[node] = 1 + max((levels for levels, _ in inner), default=0), 1 + sum(values for _, values in inner)
         levels, values = self._extents.get(node, (LEVELS, VALUES))  # a node that contains itself is not finished
         if self._level + levels > LEVELS or values >= VALUES:
-            raise NotAccepted(problem=TOO_MUCH, problem_mark=event.start_mark)
+            raise RejectedYamlError(problem=TOO_MUCH, problem_mark=event.start_mark)
         return node
 
     def scan_flow_scalar(self, style: str) -> Any:
@@ -56,13 +57,13 @@ class Loader(yaml.SafeLoader):
             return super().scan_flow_scalar(style)
         except (ValueError, OverflowError):
             problem = "has an escape that is not a Unicode character; use single quotes to keep a backslash"
-            raise NotAccepted(problem=problem, problem_mark=self.get_mark()) from None
+            raise RejectedYamlError(problem=problem, problem_mark=self.get_mark()) from None
 
     def scan_directive(self) -> Any:
         try:
             return super().scan_directive()
         except ValueError:
-            raise NotAccepted(problem="is not a YAML version; remove this line", problem_mark=self.get_mark()) from None
+            raise RejectedYamlError(problem="is not a YAML version; remove this line", problem_mark=self.get_mark()) from None
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         try:
@@ -73,10 +74,10 @@ class Loader(yaml.SafeLoader):
             return super().construct_object(node, deep)
         except (ValueError, LookupError, OverflowError):
             problem = "looks like a number or a boolean, but is not a valid one; put text into quotes"
-            raise NotAccepted(problem=problem, problem_mark=node.start_mark) from None
+            raise RejectedYamlError(problem=problem, problem_mark=node.start_mark) from None
 
 
-Loader.yaml_implicit_resolvers = {
+RestrictedYamlLoader.yaml_implicit_resolvers = {
     first: [(tag, pattern) for tag, pattern in resolvers if tag in TAGS or tag.endswith(":merge")]
     for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
 }
@@ -88,11 +89,11 @@ def _children(node: yaml.Node) -> list[yaml.Node]:
     return node.value if isinstance(node, yaml.SequenceNode) else []
 
 
-def explain(error: Exception) -> str:
+def explain_yaml_error(error: Exception) -> str:
     """Say what is wrong and where, without quoting the line, which may hold a secret."""
     if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
         return "it is not UTF-8 text, or contains characters that YAML does not allow"
-    described = isinstance(error, yaml.scanner.ScannerError | yaml.parser.ParserError | NotAccepted)
+    described = isinstance(error, yaml.scanner.ScannerError | yaml.parser.ParserError | RejectedYamlError)
     problem = error.problem if described else "unknown alias (*) or tag (!); put text that starts with * or ! into quotes"
     if error.context == "expected a single document in the stream":
         problem = "a file can have only one job; remove this `---`"

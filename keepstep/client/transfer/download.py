@@ -15,7 +15,7 @@ import xxhash
 
 from keepstep.client.errors import BadInput, DownloadDamaged, ServerDown
 from keepstep.client.transfer.target_folder import can_create, enter_target_folder
-from keepstep.client.transport import PATIENT, Transport
+from keepstep.client.transport import PATIENT, HttpTransport
 from keepstep.common.validation.file_paths import is_plain_path
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ RETRY_S = 1.0
 T = TypeVar("T")
 
 
-def choose(job: str, what: str | None, outputs: Sequence[str], listed: Callable[[str], Sequence[File]]) -> dict[str, File]:
+def choose_files(job: str, what: str | None, outputs: Sequence[str], listed: Callable[[str], Sequence[File]]) -> dict[str, File]:
     """Return the files that ``what`` names, by their path in the target folder. Raises BadInput if there are none."""
     if what is None and not outputs:
         raise BadInput(f"job {job} has no `outputs` in its spec. Name a path from `keepstep files {job}`, such as work")
@@ -48,12 +48,12 @@ def choose(job: str, what: str | None, outputs: Sequence[str], listed: Callable[
 
 
 @dataclass
-class Download:
+class FileDownloader:
     """``server`` returns the current connection. ``route``: of the job's files. ``progress`` gets the bytes done so far.
 
     ``top``: the part of each target's path that the user has chosen."""
 
-    server: Callable[[], Transport]
+    server: Callable[[], HttpTransport]
     route: str
     progress: Callable[[int], object]
     top: Path

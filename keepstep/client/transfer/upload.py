@@ -10,27 +10,35 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from keepstep.client.errors import BadInput, ServerDown
-from keepstep.client.transfer.folder_walk import walk
-from keepstep.client.transfer.upload_manifest import MAX_MANIFEST, PART_BYTES, Manifest, Span, checksum, cut, upload_id
-from keepstep.client.transport import Transport
+from keepstep.client.transfer.folder_walk import walk_files
+from keepstep.client.transfer.upload_manifest import (
+    MAX_MANIFEST,
+    PART_BYTES,
+    FileSpan,
+    UploadManifest,
+    make_upload_id,
+    part_checksum,
+    split_into_parts,
+)
+from keepstep.client.transport import HttpTransport
 
 if TYPE_CHECKING:
     from keepstep.schemas import Upload
 
 SENDERS = 4
 OUTAGE_S = 600.0  # without progress
-Progress = Callable[[str, int, int], None]
+ProgressCallback = Callable[[str, int, int], None]
 
 
-def send(server: Callable[[], Transport], path: Path, progress: Progress) -> Upload:
+def send_upload(server: Callable[[], HttpTransport], path: Path, progress: ProgressCallback) -> Upload:
     """``server`` is called again after an outage, because the server may have moved. Raises BadInput, ServerDown, ApiError, OSError."""
     path = path.absolute()
     folder = path.parent if path.is_file() else path
-    manifest = _manifest(path, folder, progress)
+    manifest = _build_manifest(path, folder, progress)
     if len(data := manifest.encode()) > MAX_MANIFEST:
         raise BadInput(f"{path}: the list of its {len(manifest.files)} files exceeds {MAX_MANIFEST >> 20} MiB; pack them into archives")
-    route, total = f"/uploads/{upload_id(path.resolve().name, data)}", manifest.size
-    spans = dict(zip(manifest.parts, cut(manifest.files, manifest.part_bytes), strict=True))
+    route, total = f"/uploads/{make_upload_id(path.resolve().name, data)}", manifest.size
+    spans = dict(zip(manifest.parts, split_into_parts(manifest.files, manifest.part_bytes), strict=True))
     done, moved_at = 0, None
     while True:
         try:
@@ -52,39 +60,39 @@ def send(server: Callable[[], Transport], path: Path, progress: Progress) -> Upl
             time.sleep(error.after_s)
 
 
-def _manifest(path: Path, folder: Path, progress: Progress) -> Manifest:
-    files = {name: info.st_size for name, info in walk(path, _refuse_link)} if path.exists() else {}
+def _build_manifest(path: Path, folder: Path, progress: ProgressCallback) -> UploadManifest:
+    files = {name: info.st_size for name, info in walk_files(path, _refuse_link)} if path.exists() else {}
     if not files:
         raise BadInput(f"{path} {'has no files' if path.exists() else 'does not exist'}; name a folder or a file with your data")
     parts, total = [], sum(files.values())
-    for spans in cut(files, PART_BYTES):
-        parts.append(checksum(_read(folder, spans)))
+    for spans in split_into_parts(files, PART_BYTES):
+        parts.append(part_checksum(_read(folder, spans)))
         progress("reading", min(total, len(parts) * PART_BYTES), total)
-    return Manifest(files, PART_BYTES, parts)
+    return UploadManifest(files, PART_BYTES, parts)
 
 
 def _refuse_link(link: str) -> None:
     raise BadInput(f"{link} is a link to nothing, so the upload would lack its data; restore its target, or remove the link")
 
 
-def _send_part(server: Transport, route: str, folder: Path, spans: dict[str, list[Span]], part: str) -> int:
-    if checksum(data := _read(folder, spans[part])) != part:
+def _send_part(server: HttpTransport, route: str, folder: Path, spans: dict[str, list[FileSpan]], part: str) -> int:
+    if part_checksum(data := _read(folder, spans[part])) != part:
         first, last = spans[part][0][0], spans[part][-1][0]
-        raise _changed(first if first == last else f"a file between {first} and {last}")
+        raise _changed_file_error(first if first == last else f"a file between {first} and {last}")
     server.put(f"{route}/parts/{part}", data)
     return len(data)
 
 
-def _read(folder: Path, spans: list[Span]) -> bytes:
+def _read(folder: Path, spans: list[FileSpan]) -> bytes:
     pieces = []
     for path, offset, length in spans:
         with (folder / path).open("rb") as file:
             file.seek(offset)
             pieces.append(file.read(length))
         if len(pieces[-1]) != length:
-            raise _changed(path)
+            raise _changed_file_error(path)
     return b"".join(pieces)
 
 
-def _changed(what: str) -> BadInput:
+def _changed_file_error(what: str) -> BadInput:
     return BadInput(f"{what} changed during the upload; upload the folder again when no program writes to it")

@@ -27,11 +27,11 @@ _SIZE = r"[0-9]{1,19}"
 _BATCH = 1000  # entries that are parsed at a time
 _SHAPE = f"must be an object with files of whole sizes, parts with checksums of 32 hex digits, and part_bytes from 1 to {PART_BYTES}"
 
-Span = tuple[str, int, int]  # path, offset, length
+FileSpan = tuple[str, int, int]  # path, offset, length
 
 
 @dataclass(frozen=True)
-class Manifest:
+class UploadManifest:
     """``files``: sizes in bytes by relative path. ``parts``: their checksums, in order."""
 
     files: dict[str, int]
@@ -39,7 +39,7 @@ class Manifest:
     parts: list[str]
 
     @classmethod
-    def parse(cls, data: bytes) -> Manifest:
+    def parse(cls, data: bytes) -> UploadManifest:
         """Raises ValueError. Only the server and the nodes parse, so this may need Python 3.11."""
         found = cls(**_ManifestReader(data).read_fields())
         if not (found.files and 0 < found.part_bytes <= PART_BYTES):
@@ -124,9 +124,9 @@ def check_paths(files: Mapping[str, object]) -> None:
             raise ValueError(f"{folder!r} is both a file and a folder")
 
 
-def cut(files: dict[str, int], part_bytes: int) -> Iterator[list[Span]]:
+def split_into_parts(files: dict[str, int], part_bytes: int) -> Iterator[list[FileSpan]]:
     """Yield the pieces of files that make up each part."""
-    spans: list[Span] = []
+    spans: list[FileSpan] = []
     room = part_bytes
     for path, size in files.items():
         offset = 0
@@ -141,15 +141,15 @@ def cut(files: dict[str, int], part_bytes: int) -> Iterator[list[Span]]:
         yield spans
 
 
-def checksum(part: bytes) -> str:
+def part_checksum(part: bytes) -> str:
     return hashlib.sha256(part).hexdigest()[:32]  # users share equal parts, so none must be able to forge one
 
 
-def upload_id(name: str, manifest: bytes) -> str:
+def make_upload_id(name: str, manifest: bytes) -> str:
     """Return the id of an upload: the name of its folder for people, then a hash of its manifest."""
     readable = re.sub(r"[^A-Za-z0-9_-]+", "-", name).lstrip("-_")[:40] or "data"
     return f"{readable}-{hashlib.sha256(manifest).hexdigest()[:16]}"
 
 
-def belongs_to(upload: str, manifest: bytes) -> bool:
-    return upload == upload_id(upload.rpartition("-")[0], manifest)
+def matches_upload_id(upload: str, manifest: bytes) -> bool:
+    return upload == make_upload_id(upload.rpartition("-")[0], manifest)

@@ -12,15 +12,15 @@ SOURCES = {
 }
 
 
-def loss_text(steps: int, seconds: float | None, source: str, shares_machine: bool = False) -> str:
+def describe_lost_work(steps: int, seconds: float | None, source: str, shares_machine: bool = False) -> str:
     """Return `repeats 3 steps (about 6 s), and resumes from memory`."""
-    text = f"repeats {steps_text(steps, seconds) if steps else 'no finished step'}, and {SOURCES[source]}"
+    text = f"repeats {format_steps(steps, seconds) if steps else 'no finished step'}, and {SOURCES[source]}"
     return f"{text}. More than half of its workers share one machine, and would fail together" if shares_machine else text
 
 
-def steps_text(steps: int, seconds: float | None) -> str:
-    return f"{steps:,} step{'s' * (steps != 1)}{f' ({_roughly(seconds)})' if seconds else ''}"
+def format_steps(steps: int, seconds: float | None) -> str:
+    return f"{steps:,} step{'s' * (steps != 1)}{f' ({_format_rough_duration(seconds)})' if seconds else ''}"
 
 
-def _roughly(seconds: float) -> str:
+def _format_rough_duration(seconds: float) -> str:
     return f"about {format_duration(round(seconds))}" if seconds >= 1 else "under 1 s"

@@ -27,7 +27,7 @@ BUCKETS = {
 TIMED = tuple(name for name in BUCKETS if name not in ("spare", "idle_gpus"))  # the others have a cost, but no seconds
 FAILURES = ("recovery", "repeated_steps")
 OVERHEAD = tuple(name for name in BUCKETS if name not in ("productive", "unmeasured", *FAILURES))
-Amounts = Mapping[Any, float]  # by bucket
+BucketAmounts = Mapping[Any, float]  # by bucket
 
 
 @dataclass(frozen=True)
@@ -35,10 +35,10 @@ class ShareBasis:
     """The whole of which goodput and every other percentage of a ledger is a part. ``name``: cost, GPU hours or CPU hours."""
 
     name: str
-    amounts: Amounts
+    amounts: BucketAmounts
 
     @classmethod
-    def choose(cls, costs: Amounts, gpu_hours: Amounts, cpu_hours: Amounts, lacks_prices: bool) -> ShareBasis:
+    def choose(cls, costs: BucketAmounts, gpu_hours: BucketAmounts, cpu_hours: BucketAmounts, lacks_prices: bool) -> ShareBasis:
         """Prefer money if all prices are known, then GPU hours."""
         if any(costs.values()) and not lacks_prices:
             return cls("cost", costs)

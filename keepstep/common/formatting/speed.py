@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-def speed(steps_per_second: float | None) -> str:
+def format_speed(steps_per_second: float | None) -> str:
     """Return `38.3 steps/s`, or `3.6 s/step` for slow steps. Empty if the speed is unknown."""
     if not steps_per_second:
         return ""

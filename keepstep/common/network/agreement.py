@@ -21,7 +21,7 @@ LAG_STEPS = 2  # steps between a decision and its effect
 SIGNAL_SPREAD_S = 1.0  # seconds within which a signal reaches all ranks
 
 
-class Store(Protocol):
+class KeyValueStore(Protocol):
     """The part of torch.distributed.Store that we use."""
 
     def set(self, key: str, value: str) -> Any: ...
@@ -42,14 +42,14 @@ class LocalStore:
         return self._values.get(key, expected.encode())
 
 
-class Agreement:
+class RankAgreement:
     """One rank's side of the agreement.
 
     If ``store`` is None, the ranks share no store and each one decides for itself. ``secret`` is known only to the ranks of this
     generation; at most 64 bytes."""
 
-    def __init__(self, store: Store | None, rank: int, world_size: int, secret: str = "") -> None:
-        self._store: Store | None = store if store is not None and world_size > 1 else LocalStore()  # None after it failed
+    def __init__(self, store: KeyValueStore | None, rank: int, world_size: int, secret: str = "") -> None:
+        self._store: KeyValueStore | None = store if store is not None and world_size > 1 else LocalStore()  # None after it failed
         self._secret = secret.encode()
         self._decides = rank == 0 or store is None
         self._alone = world_size == 1 or store is None
@@ -92,7 +92,7 @@ class Agreement:
             return None
         return int(number) if hmac.compare_digest(found, self._signed(key, int(number)).encode()) else None
 
-    def _call(self, operation: Callable[[Store], Any]) -> Any:
+    def _call(self, operation: Callable[[KeyValueStore], Any]) -> Any:
         """Return the answer of the store, or None if the store is gone. The ranks then keep their interval."""
         try:
             return None if self._store is None else operation(self._store)

@@ -8,7 +8,7 @@ import struct
 import sys
 from ipaddress import ip_address
 
-from keepstep.system.tcp_sockets import is_listening, own_sockets
+from keepstep.system.tcp_sockets import is_listening, iter_own_sockets
 
 # Classic BPF, as in the kernel's Documentation/networking/filter.rst.
 _SO_ATTACH_FILTER = 26
@@ -22,7 +22,7 @@ def listen_only_at(address: str) -> None:
     """Make this process's listeners at "ip:port" answer only at that address and on loopback. Prints a warning if the kernel refuses."""
     host, _, port = address.rpartition(":")
     try:
-        for one in own_sockets():
+        for one in iter_own_sockets():
             if is_listening(one) and one.getsockname()[1] == int(port):
                 _restrict(one, host.strip("[]"))
     except (OSError, ValueError) as error:

@@ -12,8 +12,8 @@ import socket
 import threading
 import time
 
-from keepstep.common.network.agreement import Store
-from keepstep.protocol.peer_address import family_of
+from keepstep.common.network.agreement import KeyValueStore
+from keepstep.protocol.peer_address import address_family
 from keepstep.protocol.rank_config import RankConfig
 
 KEPT = 64  # values; together they fit into a socket's buffer, so sending never waits
@@ -22,7 +22,7 @@ ANSWER_S = 1.0  # the longest that a step waits for rank 0
 PAUSE_S = 30.0  # without questions after a timeout, so that a blocked port does not slow down every step
 
 
-def open_store(environment: RankConfig) -> Store | None:
+def open_store(environment: RankConfig) -> KeyValueStore | None:
     """Return this rank's side of the store, or None if it runs alone or without KeepStep. Raises OSError if the port is taken."""
     if environment.master is None or environment.place.world_size == 1:
         return None
@@ -34,7 +34,7 @@ class ServedStore:
 
     def __init__(self, address: tuple[str, int]) -> None:
         self._lines: list[bytes] = []
-        self.listener = socket.create_server(address, family=family_of(address[0]), backlog=socket.SOMAXCONN)
+        self.listener = socket.create_server(address, family=address_family(address[0]), backlog=socket.SOMAXCONN)
         threading.Thread(target=self._serve, name="keepstep-store", daemon=True).start()
 
     def set(self, key: str, value: str) -> None:

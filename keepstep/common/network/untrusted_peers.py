@@ -13,31 +13,31 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles, open_own, write_whole
+from keepstep.protocol.node_files import NodeFiles, open_owned_file, write_atomically
 from keepstep.protocol.notes import leave_note
 from keepstep.reasons import EventReason
 from keepstep.system.tcp_sockets import (
     ESTABLISHED,
-    Address,
-    End,
-    end_of,
+    IpAddress,
+    TcpEndpoint,
     find_socket,
     is_listening,
     is_own_address,
-    own_sockets,
-    tcp_sockets,
+    iter_own_sockets,
+    iter_tcp_sockets,
+    to_endpoint,
 )
 
 TRUSTED_NETWORKS = "KEEPSTEP_TRUSTED_NETWORKS"
 MAX_NOTES = 8  # per node, so that a stranger with many addresses cannot flood the events
 
 
-def trust(shm: Path, hosts: Iterable[str], networks: str) -> None:
+def set_trusted_peers(shm: Path, hosts: Iterable[str], networks: str) -> None:
     """Set who else may connect. ``hosts``: addresses of the job's other machines. ``networks``: separated by commas. Raises OSError."""
-    write_whole(NodeFiles(shm).trusted(), f" {' '.join(hosts)} \n{networks.replace(',', ' ')}".encode())
+    write_atomically(NodeFiles(shm).trusted(), f" {' '.join(hosts)} \n{networks.replace(',', ' ')}".encode())
 
 
-def stranger(shm: Path, local: End, remote: End) -> str | None:
+def describe_untrusted_peer(shm: Path, local: TcpEndpoint, remote: TcpEndpoint) -> str | None:
     """Describe who has connected from ``remote`` to our ``local``. None: the job itself. Empty: unknown, because the caller has hung up."""
     theirs = find_socket(remote, local)
     if theirs is not None and theirs.user in (os.geteuid(), 0):  # root needs no port
@@ -51,10 +51,10 @@ def stranger(shm: Path, local: End, remote: End) -> str | None:
     return f"the address {remote[0]}, which is not a node of the job," if ours is not None and ours.state == ESTABLISHED else ""
 
 
-def _is_trusted(shm: Path, address: Address, is_local: bool) -> bool:
+def _is_trusted(shm: Path, address: IpAddress, is_local: bool) -> bool:
     """A whole network admits no user of this machine. Only an entry for this very address does, as a local proxy needs."""
     try:
-        with open(NodeFiles(shm).trusted(), opener=open_own) as file:
+        with open(NodeFiles(shm).trusted(), opener=open_owned_file) as file:
             hosts, _, networks = file.read().partition("\n")
     except OSError:
         return False
@@ -68,30 +68,34 @@ def _is_trusted(shm: Path, address: Address, is_local: bool) -> bool:
     return False
 
 
-def report(shm: Path, rank: int, who: str, port: str, outcome: str) -> None:
-    """Leave a note about a result of ``stranger``, once for each stranger and ``port``, which is its name for people."""
+def report_untrusted_peer(shm: Path, rank: int, who: str, port: str, outcome: str) -> None:
+    """Leave a note about a result of ``describe_untrusted_peer``, once for each stranger and ``port``, which is its name for people."""
     if who and len(list(shm.glob(NodeFiles(shm).note(EventReason.STRANGER_CONNECTED, "*").name))) < MAX_NOTES:
         advice = f"Find out who that is. If the job's own traffic passes a proxy or NAT, add its address to {TRUSTED_NETWORKS} on the nodes"
         leave_note(shm, rank, EventReason.STRANGER_CONNECTED, f"{who} {port}", f"{who} connected to {port}. {outcome}. {advice}")
 
 
 @contextlib.contextmanager
-def cutting_strangers(port: str) -> Iterator[None]:
+def cut_untrusted_peers(port: str) -> Iterator[None]:
     """Let a library open ports and meet the other ranks there, then cut all connections that strangers have made to these ports.
 
     If one has taken the place of a rank, the first collective fails, and the job restarts. Does nothing outside of a job."""
     if not (shm := os.environ.get("KEEPSTEP_SHM")):
         yield
         return
-    before = {one.getsockname()[1] for one in own_sockets() if is_listening(one)}
+    before = {one.getsockname()[1] for one in iter_own_sockets() if is_listening(one)}
     yield
-    found = [(one.getsockname(), _peer(one), is_listening(one)) for one in own_sockets()]
+    found = [(one.getsockname(), _peer(one), is_listening(one)) for one in iter_own_sockets()]
     opened = {local[1] for local, _, listens in found if listens} - before
     for local, remote, _ in found:
-        if remote and local[1] in opened and (who := stranger(Path(shm), end_of(local), end_of(remote))) is not None:
+        if (
+            remote
+            and local[1] in opened
+            and (who := describe_untrusted_peer(Path(shm), to_endpoint(local), to_endpoint(remote))) is not None
+        ):
             _cut(local, remote)
             outcome = "KeepStep cut the connection before the rank sent any state"
-            report(Path(shm), int(os.environ.get("KEEPSTEP_RANK", "0")), who, port, outcome)
+            report_untrusted_peer(Path(shm), int(os.environ.get("KEEPSTEP_RANK", "0")), who, port, outcome)
 
 
 def _peer(one: socket.socket) -> object:
@@ -101,16 +105,16 @@ def _peer(one: socket.socket) -> object:
 
 
 def _cut(local: object, remote: object) -> None:
-    for one in own_sockets():
+    for one in iter_own_sockets():
         if (one.getsockname(), _peer(one)) == (local, remote):
             with contextlib.suppress(OSError):  # the stranger has just reset it
                 one.shutdown(socket.SHUT_RDWR)
 
 
-def report_strangers_at(shm: Path, ranks_by_port: dict[int, int]) -> None:
+def report_untrusted_peers_at(shm: Path, ranks_by_port: dict[int, int]) -> None:
     """Report strangers that are connected to these ports of other processes now."""
-    for one in tcp_sockets():
+    for one in iter_tcp_sockets():
         rank = ranks_by_port.get(one.local[1]) if (one.state, one.user) == (ESTABLISHED, os.geteuid()) else None
-        if rank is not None and (who := stranger(shm, one.local, one.remote)):
+        if rank is not None and (who := describe_untrusted_peer(shm, one.local, one.remote)):
             outcome = "KeepStep cannot close that port, so the stranger may have read or changed the job's state"
-            report(shm, rank, who, "the port of the framework's own server", outcome)
+            report_untrusted_peer(shm, rank, who, "the port of the framework's own server", outcome)

@@ -21,7 +21,7 @@ def escape_dollars(text: str) -> str:
     return text.replace("$", "$$")
 
 
-class Expansion:
+class VariableExpansion:
     """``values``: the job's variables, expanded with each other and with ``base``. ``problems``: a sentence for users, by variable."""
 
     def __init__(self, of_job: Mapping[str, str], base: Mapping[str, str]) -> None:

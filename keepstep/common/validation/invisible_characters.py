@@ -11,6 +11,6 @@ def is_hidden(character: str) -> bool:
     return unicodedata.category(character) in HIDDEN
 
 
-def escaped(character: str) -> str:
+def escape_character(character: str) -> str:
     r"""Return the Python escape, such as ``\x1b`` or ``\u202e``."""
     return character.encode("unicode_escape").decode()

@@ -21,7 +21,7 @@ _AT_END = re.compile(rf"://[^/:]*:(?!\d*/)\S{{1,{LONGEST_PASSWORD}}}{POSSESSIVE}
 _PARAMETER = re.compile(f"(^|&)[^=&]*({_IN_QUERY})=[^&]", re.IGNORECASE)
 
 
-def exposed(env: Mapping[str, str]) -> list[str]:
+def find_secrets(env: Mapping[str, str]) -> list[str]:
     """Return the variables that look like secrets, by name or because they contain a URL with a password."""
     return [name for name, value in env.items() if SECRET_NAME.search(name) or has_url_secret(value)]
 
@@ -32,7 +32,7 @@ def find_written_secret(spec: Mapping[str, object]) -> str | None:
         return "secrets"
     env = _select_values(spec.get("env"))
     # A short value, as in USE_AUTH_TOKEN=false, is a setting.
-    return next((f"env.{name}" for name in exposed(env) if len(env[name]) >= MIN_BYTES), None)
+    return next((f"env.{name}" for name in find_secrets(env) if len(env[name]) >= MIN_BYTES), None)
 
 
 def _select_values(section: object) -> dict[str, str]:

@@ -26,7 +26,7 @@ STARS = b"***"
 T = TypeVar("T")
 
 
-class Mask:
+class SecretMask:
     """Masks ``values``, each line of them, and passwords in URLs. ``doubtful`` values may not be secret, so only long ones are masked."""
 
     def __init__(self, values: Iterable[str], doubtful: Iterable[str] = ()) -> None:
@@ -67,7 +67,7 @@ class Mask:
         if type(item) is str:  # not an enum, which holds no user text
             return item if declared == Identifier else self.text(item)
         if is_dataclass(item) and not isinstance(item, type):
-            return replace(item, **{name: self._masked(getattr(item, name), kind) for name, kind in _declared(type(item)).items()})
+            return replace(item, **{name: self._masked(getattr(item, name), kind) for name, kind in _declared_types(type(item)).items()})
         if isinstance(item, dict):
             return {self._masked(key, inner[0]): self._masked(value, inner[1]) for key, value in item.items()}
         if isinstance(item, tuple):
@@ -86,10 +86,10 @@ class Mask:
         return end
 
 
-class Stream:
+class StreamMasker:
     """Masks a stream that arrives in chunks."""
 
-    def __init__(self, mask: Mask) -> None:
+    def __init__(self, mask: SecretMask) -> None:
         self._mask = mask
         self._held = b""
 
@@ -112,7 +112,7 @@ class Stream:
         return rest
 
 
-class EchoStream(Stream):
+class EchoStreamMasker(StreamMasker):
     """For a terminal, where a typed key must appear at once. It holds back the start of a secret only from MIN_BYTES on."""
 
     _shown = b""  # of the bytes that are held back
@@ -131,7 +131,7 @@ class EchoStream(Stream):
 
 
 @cache
-def _declared(kind: type) -> dict[str, Any]:
+def _declared_types(kind: type) -> dict[str, Any]:
     return get_type_hints(kind, include_extras=True)
 
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from keepstep.common.user_code import is_user_file, user_files
 from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, is_module, is_tool_type, module_internals, package_of
-from keepstep.state.arrays import is_a
+from keepstep.state.arrays import isinstance_by_name
 
 AVERAGING = "torch.optim.swa_utils"
 AVERAGING_RULES = {AVERAGING: "get_ema_avg_fn get_ema_multi_avg_fn get_swa_avg_fn get_swa_multi_avg_fn"}
@@ -31,13 +31,33 @@ _TORCH_TYPES = {"torch": "Size", AVERAGING: "AveragedModel"}
 _CALLABLES = (*_DATA_TYPES, bool, int, float, str, min, max, sum, abs, operator.lt, operator.le, operator.gt, operator.ge)
 _LIBRARY_CALLABLES = {"keras.ops": "less greater", "numpy": "float16 float32 float64 int32 int64"}
 # Dataclasses and named tuples get these methods. A restore calls none of them.
-_RECORD_METHODS = frozenset({
-    "__init__", "__post_init__", "__new__", "__repr__", "__eq__", "__hash__", "__lt__", "__le__", "__gt__", "__ge__", "__setattr__",
-    "__delattr__", "__getstate__", "__setstate__", "__getnewargs__", "__replace__", "__annotate_func__", "_make", "_replace", "_asdict",
-})  # fmt: skip
+_RECORD_METHODS = frozenset(
+    {
+        "__init__",
+        "__post_init__",
+        "__new__",
+        "__repr__",
+        "__eq__",
+        "__hash__",
+        "__lt__",
+        "__le__",
+        "__gt__",
+        "__ge__",
+        "__setattr__",
+        "__delattr__",
+        "__getstate__",
+        "__setstate__",
+        "__getnewargs__",
+        "__replace__",
+        "__annotate_func__",
+        "_make",
+        "_replace",
+        "_asdict",
+    }
+)
 
 
-class Allowlist:
+class RestoreAllowlist:
     """What a restore may build or refer to. ``packages`` count as the script's code even if they are installed."""
 
     def __init__(self, packages: Collection[str]) -> None:
@@ -67,7 +87,7 @@ class Allowlist:
         """Whether a restore may put this existing object into an attribute, where the script may call it.
 
         Imported state gets no helper that the script only names: it could choose the arguments of one that runs a command."""
-        if isinstance(value, Enum) or is_a(value, "torch.dtype"):
+        if isinstance(value, Enum) or isinstance_by_name(value, "torch.dtype"):
             return not callable(value) or type(value) in self._used
         if not isinstance(value, FUNCTIONS):
             return False
@@ -98,7 +118,7 @@ class Allowlist:
             found.add(value)
             for function in _functions_of(value):
                 if self._is_script_function(function):
-                    waiting += _named_by(function, value)
+                    waiting += _find_referenced(function, value)
         return found
 
 
@@ -181,7 +201,7 @@ def _functions_of(value: Any) -> Iterator[Any]:
     return filter(None, map(_function_in, members))
 
 
-def _named_by(function: FunctionType, owner: Any) -> list[Any]:
+def _find_referenced(function: FunctionType, owner: Any) -> list[Any]:
     """Return the classes and functions that a function takes from its module, its closure, other modules and its class ``owner``."""
     names = _names_in(function.__code__)
     values: list[Any] = [function.__globals__.get(name) for name in names]

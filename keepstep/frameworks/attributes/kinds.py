@@ -25,10 +25,39 @@ TRAINERS = frozenset({"lightning", "pytorch_lightning", "lightning_fabric", "tra
 KERAS = frozenset({"keras", "tf_keras"})
 # Objects of these packages are connections, displays or settings. The script or its hooks create them again.
 _TOOLS = TRAINERS | {
-    "keepstep", "logging", "threading", "_thread", "concurrent", "multiprocessing", "queue", "socket", "csv", "tempfile", "re",
-    "tqdm", "rich", "loguru", "matplotlib", "psutil", "fsspec", "tokenizers", "datasets", "omegaconf", "deepspeed",
-    "wandb", "mlflow", "tensorboard", "tensorboardX", "comet_ml", "neptune", "clearml", "aim", "dvclive", "trackio", "swanlab",
-}  # fmt: skip
+    "keepstep",
+    "logging",
+    "threading",
+    "_thread",
+    "concurrent",
+    "multiprocessing",
+    "queue",
+    "socket",
+    "csv",
+    "tempfile",
+    "re",
+    "tqdm",
+    "rich",
+    "loguru",
+    "matplotlib",
+    "psutil",
+    "fsspec",
+    "tokenizers",
+    "datasets",
+    "omegaconf",
+    "deepspeed",
+    "wandb",
+    "mlflow",
+    "tensorboard",
+    "tensorboardX",
+    "comet_ml",
+    "neptune",
+    "clearml",
+    "aim",
+    "dvclive",
+    "trackio",
+    "swanlab",
+}
 _TOOL_MODULES = ("torch.utils.", "torch.accelerator", "torch.profiler", "torch.distributed.", "tensorflow.python.ops.summary")
 _CSV_TYPES = (type(csv.reader([])), type(csv.writer(io.StringIO())), type(csv.reader([]).dialect))
 FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, type)
@@ -62,10 +91,12 @@ def is_tool_type(kind: type) -> bool:
         return True
     if package_of(kind) not in _TOOLS and any(package_of(base) in _TOOLS and base.__name__.endswith("Callback") for base in kind.__mro__):
         return False  # the user's own, inside another one
-    return any(package_of(base) in _TOOLS or str(base.__module__).startswith(_TOOL_MODULES) or _of_device(base) for base in kind.__mro__)
+    return any(
+        package_of(base) in _TOOLS or str(base.__module__).startswith(_TOOL_MODULES) or _is_device_object(base) for base in kind.__mro__
+    )
 
 
-def _of_device(kind: type) -> bool:
+def _is_device_object(kind: type) -> bool:
     """Whether it is a stream, an event, a graph or the like of the accelerator. Its gradient scaler is state."""
     if (torch := sys.modules.get("torch")) is None or kind in (torch.Stream, torch.Event):
         return torch is not None
@@ -136,14 +167,14 @@ def module_internals() -> frozenset[str]:
     return frozenset(vars(sys.modules["torch"].nn.Module())) | {"_compiled_call_impl"}
 
 
-def assigned_by(packages: frozenset[str], owner: Any) -> frozenset[str]:
+def find_library_attributes(packages: frozenset[str], owner: Any) -> frozenset[str]:
     """Return the attributes that the base classes from ``packages`` assign. That tells a library's attributes from those of a subclass."""
     bases: list[type] = [base for base in type(owner).__mro__ if package_of(base) in packages]
-    return frozenset().union(*(_assigned(base) for base in bases if not base.__module__.startswith("transformers.models.")))
+    return frozenset().union(*(_find_assigned_names(base) for base in bases if not base.__module__.startswith("transformers.models.")))
 
 
 @cache
-def _assigned(kind: type) -> frozenset[str]:
+def _find_assigned_names(kind: type) -> frozenset[str]:
     # Parsing the source or its bytecode would slow down every restart.
     source = "".join(linecache.getlines(getattr(sys.modules.get(kind.__module__), "__file__", None) or ""))
     body = source.partition(f"\nclass {kind.__name__}(")[2] or source.partition(f"\nclass {kind.__name__}:")[2]

@@ -25,18 +25,18 @@ from keepstep.frameworks.attributes.allowlist import (
     AVERAGING_RULES,
     BIT_GENERATORS,
     GENERATORS,
-    Allowlist,
+    RestoreAllowlist,
     find_object,
     is_listed,
     may_set,
 )
 from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, fields_of, is_helper, is_module, set_field
-from keepstep.state.elastic import copied
-from keepstep.state.model_files import SOURCES, SUFFIXES, Move
-from keepstep.state.parts import load_into, state_of
-from keepstep.state.tree import SCALARS, StateError, is_array, is_torch, spec_of
+from keepstep.state.elastic import copy_tree
+from keepstep.state.model_files import SOURCES, SUFFIXES, FolderRelocation
+from keepstep.state.parts import get_part_state, restore_part
+from keepstep.state.tree import SCALARS, StateError, describe_leaf, is_array, is_torch_tensor
 
-Node = dict[str, Any]
+ValueNode = dict[str, Any]
 MAX_DEPTH = 16  # of values inside each other; each takes up to three of a snapshot's levels
 STACKED = 16  # a longer list of single values is saved as one array
 LOAD_ERRORS = (LookupError, AttributeError, TypeError, ValueError, ArithmeticError, RuntimeError)  # for a node that does not fit
@@ -51,18 +51,18 @@ _SIMPLE: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
 _REBUILD = {kind.__name__: rebuild for kind, (_, rebuild) in _SIMPLE.items()} | {"bytes": bytes.fromhex}  # in older checkpoints
 
 
-class Unsaved(Exception):
+class UnsavableValueError(Exception):
     """``value`` cannot be saved."""
 
     def __init__(self, value: Any) -> None:
         self.value = value
 
 
-class NotAllowed(Unsaved):
+class DisallowedValueError(UnsavableValueError):
     """A restore would refuse ``value``: see ``allowlist``."""
 
 
-class Known:
+class KnownObjects:
     """The objects that are saved elsewhere, by name. Those inside torch modules are included."""
 
     def __init__(self, objects: Mapping[str, Any]) -> None:
@@ -85,7 +85,7 @@ class Known:
             self.keys[name] = value
             self.key_names.setdefault(id(value), name)
 
-    def reference(self, value: Any) -> Node | None:
+    def reference(self, value: Any) -> ValueNode | None:
         """Return a node if the value is one of the objects, or shares the memory of a weight as the entries of a ``state_dict`` do."""
         if id(value) in self._names:
             return {"known": self._names[id(value)]}
@@ -109,16 +109,16 @@ def _form(module: Any) -> list[Any]:
     return [(name, type(child), [getattr(p, "shape", None) for p in child._parameters.values()]) for name, child in module.named_modules()]
 
 
-class Saver:
+class ValueSaver:
     """Saves the values of one snapshot. ``seen`` has (path, object) by id, so that two attributes keep sharing an object."""
 
-    def __init__(self, known: Known, allowlist: Allowlist) -> None:
+    def __init__(self, known: KnownObjects, allowlist: RestoreAllowlist) -> None:
         self._known = known
         self._allowlist = allowlist
         self.seen: dict[int, tuple[str, Any]] = {}
         self.files: set[str] = set()  # the values that may name a model file
 
-    def save(self, value: Any, path: str, depth: int = 0, in_copy: bool = False) -> Node:
+    def save(self, value: Any, path: str, depth: int = 0, in_copy: bool = False) -> ValueNode:
         """Return a node that shares only arrays with ``value``. Raises Unsaved."""
         kind = type(value)
         if kind in (str, PosixPath) and str(value).endswith(SUFFIXES):
@@ -130,14 +130,14 @@ class Saver:
         if id(value) in self.seen:
             return {"again": self.seen[id(value)][0]}
         if is_array(value, kind):
-            return _array(value)
+            return _save_array(value)
         if depth > MAX_DEPTH:
-            raise Unsaved(value)
+            raise UnsavableValueError(value)
         if kind in _SIMPLE:
             return {kind.__name__: _SIMPLE[kind][0](value)}
         if isinstance(value, Enum):
             if not self._allowlist.may_refer_to(value):
-                raise NotAllowed(value)
+                raise DisallowedValueError(value)
             return {"named": [kind.__module__, f"{_name(kind)[1]}.{value.name}"]}
         if kind.__module__ == "torch" and kind.__name__ in ("dtype", "device"):
             return {"named": str(value).split(".")} if kind.__name__ == "dtype" else {"device": value.type}
@@ -148,12 +148,12 @@ class Saver:
         if is_listed(kind, GENERATORS):
             made_of = _name(type(value.bit_generator)) if hasattr(value, "bit_generator") else None
             device = [value.device.type] if hasattr(value, "device") else []
-            return {"generator": [_name(kind), made_of, state_of(value), *device]}
+            return {"generator": [_name(kind), made_of, get_part_state(value), *device]}
         if not is_helper(value, self._allowlist.packages):
-            raise Unsaved(value)
+            raise UnsavableValueError(value)
         return self._object(value, path, depth + 1, in_copy)
 
-    def items(self, value: Any, path: str, depth: int = 0) -> Node:
+    def items(self, value: Any, path: str, depth: int = 0) -> ValueNode:
         """Return the contents of a container; for a dict, its keys and then its values. Raises Unsaved."""
         if isinstance(value, dict):
             return {"pairs": [self._keys(value, f"{path}#", depth), self.items(list(value.values()), path, depth)]}
@@ -163,31 +163,33 @@ class Saver:
             return {"values": items}
         if len(items) > STACKED and len(kinds) == 1 and is_array(items[0], type(items[0])):
             if isinstance(items[0], np.number):
-                return {"stack": _array(np.array(items))}
-            if is_torch(items[0]) and {(item.shape, item.dtype, item.device) for item in items} == {((), items[0].dtype, items[0].device)}:
-                return {"stack": _array(sys.modules["torch"].stack(items).detach())}
+                return {"stack": _save_array(np.array(items))}
+            if is_torch_tensor(items[0]) and {(item.shape, item.dtype, item.device) for item in items} == {
+                ((), items[0].dtype, items[0].device)
+            }:
+                return {"stack": _save_array(sys.modules["torch"].stack(items).detach())}
         return {"nodes": [self.save(item, f"{path}.{i}", depth) for i, item in enumerate(items)]}
 
-    def _keys(self, value: dict[Any, Any], path: str, depth: int) -> Node:
+    def _keys(self, value: dict[Any, Any], path: str, depth: int) -> ValueNode:
         names = self._known.key_names
         if names.keys().isdisjoint(map(id, value)):
             return self.items(list(value), path, depth)
         return {"keys": [names.get(id(key)) or self.save(key, f"{path}.{i}", depth) for i, key in enumerate(value)]}
 
-    def _container(self, value: Any, path: str, depth: int) -> Node:
+    def _container(self, value: Any, path: str, depth: int) -> ValueNode:
         option = value.maxlen if isinstance(value, deque) else value.default_factory if isinstance(value, defaultdict) else None
         return {"container": self.items(value, path, depth) | {"class": self._class_name(value), "option": self.save(option, path, depth)}}
 
-    def _object(self, value: Any, path: str, depth: int, in_copy: bool) -> Node:
+    def _object(self, value: Any, path: str, depth: int, in_copy: bool) -> ValueNode:
         """Save an object by its fields. The copy of a known module needs only its weights and numbers: the original has the rest."""
         self.seen[id(value)] = path, value
         original = self._known.original_of(value) if is_module(value) and not in_copy else None
         fields, in_copy = fields_of(value), in_copy or original is not None
         if in_copy:
-            fields = {key: item for key, item in fields.items() if type(item) in SCALARS or is_torch(item) or is_module(item)}
+            fields = {key: item for key, item in fields.items() if type(item) in SCALARS or is_torch_tensor(item) or is_module(item)}
         if not all(may_set(value, key) for key in fields):
-            raise NotAllowed(value)
-        body: Node = {
+            raise DisallowedValueError(value)
+        body: ValueNode = {
             "fields": {key: self.save(item, f"{path}.{key}", depth, in_copy) for key, item in fields.items()},
             "original": original,
         }
@@ -200,28 +202,28 @@ class Saver:
     def _class_name(self, value: Any) -> list[str]:
         name = _name(type(value))
         if not self._allowlist.may_build(type(value)):
-            raise NotAllowed(value)
+            raise DisallowedValueError(value)
         return name
 
-    def _function(self, value: Any) -> Node:
+    def _function(self, value: Any) -> ValueNode:
         maker, local, _ = value.__qualname__.partition(".<locals>")
         if local and value.__module__ == AVERAGING:  # the rule of an AveragedModel
             return {"made": [[value.__module__, maker], dict(inspect.getclosurevars(inspect.unwrap(value)).nonlocals)]}
         name = _name(value)
         if not self._allowlist.may_refer_to(value):
-            raise NotAllowed(value)
+            raise DisallowedValueError(value)
         return {"named": name}
 
 
-def _array(value: Any) -> Node:
+def _save_array(value: Any) -> ValueNode:
     try:
-        spec_of("", value)
+        describe_leaf("", value)
     except StateError:
-        raise Unsaved(value) from None
-    if not is_torch(value):
+        raise UnsavableValueError(value) from None
+    if not is_torch_tensor(value):
         return {"value": value}
     if value.is_meta:
-        raise Unsaved(value)
+        raise UnsavableValueError(value)
     is_parameter = isinstance(value, sys.modules["torch"].nn.Parameter)
     return {"tensor": [value.detach(), value.device.type, is_parameter, value.requires_grad and value.is_leaf]}
 
@@ -233,7 +235,7 @@ def _name(value: Any) -> list[str]:
             return name
     except LookupError:
         pass
-    raise Unsaved(value)
+    raise UnsavableValueError(value)
 
 
 def _find_allowed(name: list[str], is_allowed: Callable[[Any], bool]) -> Any:
@@ -257,23 +259,23 @@ def _device(kind: str) -> Any:
     return torch.device(accelerator, torch.accelerator.current_device_index())
 
 
-class Loader:
+class ValueLoader:
     """Rebuilds the values of one snapshot, in the order in which they were saved. ``seen`` has the objects by path."""
 
-    def __init__(self, known: Known, allowlist: Allowlist, move: Move) -> None:
+    def __init__(self, known: KnownObjects, allowlist: RestoreAllowlist, move: FolderRelocation) -> None:
         self._known = known
         self._allowlist = allowlist
         self._move = move
         self.seen: dict[str, Any] = {}
 
-    def load(self, node: Node, path: str, inside_copy: Any = None) -> Any:
+    def load(self, node: ValueNode, path: str, inside_copy: Any = None) -> Any:
         """Return a new value. Raises one of LOAD_ERRORS if the node is invalid, or names what the script lacks or does not allow."""
         ((kind, body),) = node.items()
         match kind:
             case "value":
-                return self._move.relocated(body) if type(body) is str else copied(body)
+                return self._move.relocate_path(body) if type(body) is str else copy_tree(body)
             case "PosixPath":
-                return PosixPath(self._move.relocated(body))
+                return PosixPath(self._move.relocate_path(body))
             case "known":
                 return self._known.objects[body]
             case "view":
@@ -292,14 +294,14 @@ class Loader:
                 return sys.modules["torch"].nn.Parameter(tensor, trains) if is_parameter else tensor.requires_grad_(trains)
             case "generator":
                 arguments = [_find_listed(body[1], BIT_GENERATORS)()] if body[1] else map(_device, body[3:])
-                return load_into(_find_listed(body[0], GENERATORS)(*arguments), body[2])
+                return restore_part(_find_listed(body[0], GENERATORS)(*arguments), body[2])
             case "container":
                 return self._container(body, path)
             case "object":
                 return self._object(body, path, inside_copy)
         return _REBUILD[kind](body)
 
-    def items(self, node: Node, path: str) -> list[Any]:
+    def items(self, node: ValueNode, path: str) -> list[Any]:
         """Return the contents of a container; for a dict, its pairs."""
         if "pairs" in node:
             return list(zip(self._keys(node["pairs"][0], f"{path}#"), self.items(node["pairs"][1], path), strict=True))
@@ -307,17 +309,17 @@ class Loader:
             stack = self.load(node["stack"], path)
             if stack.ndim != 1:  # an empty array may have any number of rows
                 raise ValueError("a list of numbers has another shape")
-            return list(map(copied, stack))
+            return list(map(copy_tree, stack))
         if "values" in node:
-            return [self._move.relocated(item) if type(item) is str else item for item in node["values"]]
+            return [self._move.relocate_path(item) if type(item) is str else item for item in node["values"]]
         return [self.load(item, f"{path}.{i}") for i, item in enumerate(node["nodes"])]
 
-    def _keys(self, node: Node, path: str) -> list[Any]:
+    def _keys(self, node: ValueNode, path: str) -> list[Any]:
         if "keys" not in node:
             return self.items(node, path)
         return [self._known.keys[key] if type(key) is str else self.load(key, f"{path}.{i}") for i, key in enumerate(node["keys"])]
 
-    def _container(self, body: Node, path: str) -> Any:
+    def _container(self, body: ValueNode, path: str) -> Any:
         kind = _find_allowed(body["class"], self._allowlist.may_build)
         base: Any = next((base for base in CONTAINERS if issubclass(kind, base)), None)
         if base is None:
@@ -330,9 +332,11 @@ class Loader:
             return tuple.__new__(kind, items)
         if base in (tuple, frozenset):
             return kind(items)
-        return fill(deque(maxlen=option) if kind is deque else defaultdict(option) if kind is defaultdict else base.__new__(kind), items)
+        return fill_container(
+            deque(maxlen=option) if kind is deque else defaultdict(option) if kind is defaultdict else base.__new__(kind), items
+        )
 
-    def _object(self, body: Node, path: str, made: Any) -> Any:
+    def _object(self, body: ValueNode, path: str, made: Any) -> Any:
         """``made``: what the copy of a module has in this place."""
         if body["original"] is not None:
             made = copy.deepcopy(self._known.modules[body["original"]])
@@ -353,8 +357,8 @@ class Loader:
         return made
 
 
-def fill(container: Any, items: list[Any]) -> Any:
-    """Replace the contents of a container with the result of ``Loader.items``, and return it."""
+def fill_container(container: Any, items: list[Any]) -> Any:
+    """Replace the contents of a container with the result of ``ValueLoader.items``, and return it."""
     if not isinstance(container, list | dict | set | deque):
         raise TypeError("it has another type")
     container.clear()

@@ -16,15 +16,23 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from keepstep.frameworks.attributes.allowlist import Allowlist, may_set
+from keepstep.frameworks.attributes.allowlist import RestoreAllowlist, may_set
 from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, fields_of, has_state_dict, is_helper, is_module, is_tool
-from keepstep.frameworks.attributes.values import MAX_DEPTH, Known, Loader, Node, Saver, Unsaved, fill
-from keepstep.frameworks.tensorflow.keras_variables import assign, values_of, variables_of
-from keepstep.state.arrays import is_a
-from keepstep.state.elastic import copied, same
-from keepstep.state.in_place import write
-from keepstep.state.parts import is_generator, load_into, state_of
-from keepstep.state.tree import SCALARS, is_array, is_torch
+from keepstep.frameworks.attributes.values import (
+    MAX_DEPTH,
+    KnownObjects,
+    UnsavableValueError,
+    ValueLoader,
+    ValueNode,
+    ValueSaver,
+    fill_container,
+)
+from keepstep.frameworks.tensorflow.keras_variables import assign_variables, read_variables, variables_of
+from keepstep.state.arrays import isinstance_by_name
+from keepstep.state.elastic import copy_tree, trees_equal
+from keepstep.state.in_place import write_in_place
+from keepstep.state.parts import get_part_state, is_generator, restore_part
+from keepstep.state.tree import SCALARS, is_array, is_torch_tensor
 
 SAMPLED_VALUES, SAMPLED_IN_TENSOR = 4096, 256
 WHOLE_BYTES = 1 << 20  # NumPy does not count writes as torch does, so we read more of its arrays
@@ -33,7 +41,7 @@ WATCHED_ITEMS, WATCHED_ARRAYS, SAMPLED_ITEMS = 256, 2048, 32  # we look inside a
 SHARDED = ("deepspeed.DeepSpeedEngine", "torch.distributed.fsdp.FullyShardedDataParallel", "torch.distributed.fsdp.FSDPModule")
 
 
-class Watch:
+class ValueWatch:
     """A value as it was when training began. This base class is for values that cannot change in place, or whose changes are no state.
 
     Once ``dirty``, the attribute is saved even if it changes back."""
@@ -44,33 +52,33 @@ class Watch:
     def changed(self) -> bool:
         return False
 
-    def save(self, saver: Saver, path: str) -> Any:
+    def save(self, saver: ValueSaver, path: str) -> Any:
         """Return what ``load`` needs to change the value in place. Raises Unsaved."""
 
-    def load(self, saved: Any, loader: Loader, path: str) -> None:
+    def load(self, saved: Any, loader: ValueLoader, path: str) -> None:
         """Change the value in place."""
 
 
-class Opaque(Watch):
+class OpaqueWatch(ValueWatch):
     """We can neither see nor set its state, such as the position of an iterator."""
 
     def changed(self) -> bool:
         return True
 
-    def save(self, saver: Saver, path: str) -> Any:
-        raise Unsaved(self.value)
+    def save(self, saver: ValueSaver, path: str) -> Any:
+        raise UnsavableValueError(self.value)
 
 
-def sample_of(shape: Sequence[int], count: int) -> tuple[Any, ...]:
+def make_sample_index(shape: Sequence[int], count: int) -> tuple[Any, ...]:
     """Return an index that picks about ``count`` values from all over an array."""
     per_axis = count ** (1 / max(1, sum(size > 1 for size in shape)))
     return (*(slice(None, None, math.ceil(size / per_axis) or 1) for size in shape), ...)
 
 
-class _Array(Watch):
+class _ArrayWatch(ValueWatch):
     def __init__(self, value: Any) -> None:
         super().__init__(value)
-        self._sample = ... if value.nbytes <= WHOLE_BYTES else sample_of(value.shape, SAMPLED_VALUES)
+        self._sample = ... if value.nbytes <= WHOLE_BYTES else make_sample_index(value.shape, SAMPLED_VALUES)
         self._initial = self._checksum()
 
     def _checksum(self) -> int:
@@ -79,14 +87,14 @@ class _Array(Watch):
     def changed(self) -> bool:
         return self._checksum() != self._initial
 
-    def save(self, saver: Saver, path: str) -> Any:
+    def save(self, saver: ValueSaver, path: str) -> Any:
         return saver.save(np.asarray(self.value), path)
 
-    def load(self, saved: Any, loader: Loader, path: str) -> None:
+    def load(self, saved: Any, loader: ValueLoader, path: str) -> None:
         self.value[...] = saved["value"]
 
 
-class _Tensor(Watch):
+class _TensorWatch(ValueWatch):
     """torch counts the writes to a tensor. The sample finds those through ``.data``, which it does not count."""
 
     def __init__(self, value: Any) -> None:
@@ -94,7 +102,7 @@ class _Tensor(Watch):
         torch = sys.modules["torch"]
         dense = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout is torch.strided and not value.is_meta
         self._writes = None if value.is_inference() else value._version
-        self._shape, self._sample = value.shape, sample_of(value.shape, SAMPLED_IN_TENSOR)
+        self._shape, self._sample = value.shape, make_sample_index(value.shape, SAMPLED_IN_TENSOR)
         self._initial = value.detach()[self._sample].clone() if dense else None
 
     def changed(self) -> bool:
@@ -104,58 +112,58 @@ class _Tensor(Watch):
         if self._initial is None:
             return False
         now = value.detach()[self._sample].to(self._initial.device)
-        return now.dtype != self._initial.dtype or not (now.equal(self._initial) or same(now.cpu(), self._initial.cpu()))  # NaN
+        return now.dtype != self._initial.dtype or not (now.equal(self._initial) or trees_equal(now.cpu(), self._initial.cpu()))  # NaN
 
-    def save(self, saver: Saver, path: str) -> Any:
+    def save(self, saver: ValueSaver, path: str) -> Any:
         return saver.save(self.value, path)
 
-    def load(self, saved: Any, loader: Loader, path: str) -> None:
+    def load(self, saved: Any, loader: ValueLoader, path: str) -> None:
         torch, tensor = sys.modules["torch"], saved["tensor"][0]
         with torch.inference_mode(self.value.is_inference()), torch.no_grad():
-            if not write(self.value, tensor):
+            if not write_in_place(self.value, tensor):
                 self.value.data = tensor.to(self.value.device)
 
 
-class _Stateful(Watch):
+class _StatefulWatch(ValueWatch):
     """A random generator, or an object with a ``state_dict``. The latter may be large, so it is saved without a comparison."""
 
     def __init__(self, value: Any) -> None:
         super().__init__(value)
-        self._initial = None if has_state_dict(value) else copied(state_of(value))
+        self._initial = None if has_state_dict(value) else copy_tree(get_part_state(value))
 
     def changed(self) -> bool:
-        return self._initial is None or not same(self._initial, state_of(self.value))
+        return self._initial is None or not trees_equal(self._initial, get_part_state(self.value))
 
-    def save(self, saver: Saver, path: str) -> Any:
-        return saver.save(state_of(self.value), path)
+    def save(self, saver: ValueSaver, path: str) -> Any:
+        return saver.save(get_part_state(self.value), path)
 
-    def load(self, saved: Any, loader: Loader, path: str) -> None:
-        load_into(self.value, loader.load(saved, path))
+    def load(self, saved: Any, loader: ValueLoader, path: str) -> None:
+        restore_part(self.value, loader.load(saved, path))
 
 
-class _Variables(Watch):
+class _VariablesWatch(ValueWatch):
     """A Keras object. Its variables can only be read whole, so we compare the small ones, and the smallest of the others."""
 
     def __init__(self, value: Any) -> None:
         super().__init__(value)
         ordered = sorted(variables_of(value) or [], key=lambda variable: math.prod(variable.shape))
         self._compared = ordered[: 1 + sum(math.prod(variable.shape) <= SAMPLED_VALUES for variable in ordered)]
-        self._count, self._initial = len(ordered), copied(values_of(self._compared))
+        self._count, self._initial = len(ordered), copy_tree(read_variables(self._compared))
 
     def changed(self) -> bool:
-        return len(variables_of(self.value) or []) != self._count or not same(self._initial, values_of(self._compared))
+        return len(variables_of(self.value) or []) != self._count or not trees_equal(self._initial, read_variables(self._compared))
 
-    def save(self, saver: Saver, path: str) -> Any:
-        return values_of(variables_of(self.value) or [])
+    def save(self, saver: ValueSaver, path: str) -> Any:
+        return read_variables(variables_of(self.value) or [])
 
-    def load(self, saved: Any, loader: Loader, path: str) -> None:
-        assign(variables_of(self.value) or [], saved)
+    def load(self, saved: Any, loader: ValueLoader, path: str) -> None:
+        assign_variables(variables_of(self.value) or [], saved)
 
 
-class Items(Watch):
+class ContainerWatch(ValueWatch):
     """A container that is saved whole."""
 
-    def __init__(self, value: Any, inner: Collection[Watch]) -> None:
+    def __init__(self, value: Any, inner: Collection[ValueWatch]) -> None:
         super().__init__(value)
         self._inner, self._length, self._initial = inner, len(value), self._sample()
 
@@ -170,26 +178,26 @@ class Items(Watch):
             return True
         return any(watch.changed() for watch in self._inner)
 
-    def save(self, saver: Saver, path: str) -> Any:
+    def save(self, saver: ValueSaver, path: str) -> Any:
         if isinstance(self.value, tuple | frozenset):
-            raise Unsaved(self.value)
+            raise UnsavableValueError(self.value)
         return saver.items(self.value, path)
 
-    def load(self, saved: Any, loader: Loader, path: str) -> None:
-        fill(self.value, loader.items(saved, path))
+    def load(self, saved: Any, loader: ValueLoader, path: str) -> None:
+        fill_container(self.value, loader.items(saved, path))
 
 
-class Fields(Watch):
+class FieldsWatch(ValueWatch):
     """An object or a short container whose fields are saved one by one. ``skipped`` names those that are not ours to save."""
 
-    def __init__(self, value: Any, watcher: Watcher, depth: int, weights: bool = True, skipped: Collection[str] = ()) -> None:
+    def __init__(self, value: Any, watcher: WatchFactory, depth: int, weights: bool = True, skipped: Collection[str] = ()) -> None:
         super().__init__(value)
         self._weights, self._skipped = weights, skipped
         self.locked: Collection[str] = ()  # fields that keep the script's value
         watcher.allowlist.add_type(type(value))
         self.watches = {key: watcher.watch(item, depth + 1) for key, item in self.fields().items()}
         is_layer = is_module(value) and not (weights or isinstance(value, CONTAINERS)) and not value._non_persistent_buffers_set
-        is_constant = is_layer and all(type(watch) is Watch for watch in self.watches.values())
+        is_constant = is_layer and all(type(watch) is ValueWatch for watch in self.watches.values())
         self._constant_names = list(vars(value)) if is_constant else None
 
     def fields(self) -> dict[Any, Any]:
@@ -205,7 +213,7 @@ class Fields(Watch):
             return False
         return all(now[key] is watch.value and not watch.dirty for key, watch in self.watches.items())
 
-    def rewind(self, earlier: Fields, keys: Iterable[Any]) -> None:
+    def rewind(self, earlier: FieldsWatch, keys: Iterable[Any]) -> None:
         """Compare these fields with their values in ``earlier`` from now on."""
         self._constant_names = None
         for key in keys:
@@ -232,49 +240,49 @@ class Fields(Watch):
         now = self.fields()
         return list(now) != list(self.watches) or any(now[key] is not watch.value or watch.changed() for key, watch in self.watches.items())
 
-    def save(self, saver: Saver, path: str) -> Node:
+    def save(self, saver: ValueSaver, path: str) -> ValueNode:
         return saver.items(self.value, path)
 
-    def load(self, saved: Any, loader: Loader, path: str) -> None:
-        fill(self.value, loader.items(saved, path))
+    def load(self, saved: Any, loader: ValueLoader, path: str) -> None:
+        fill_container(self.value, loader.items(saved, path))
 
 
-class Watcher:
+class WatchFactory:
     """Creates watches. An object that several attributes hold is watched at the first of them. It fills ``allowlist``."""
 
-    def __init__(self, known: Known, allowlist: Allowlist) -> None:
+    def __init__(self, known: KnownObjects, allowlist: RestoreAllowlist) -> None:
         self.known = known
         self.allowlist = allowlist
         self.watched: set[int] = set()
 
-    def watch(self, value: Any, depth: int = 0) -> Watch:
+    def watch(self, value: Any, depth: int = 0) -> ValueWatch:
         if isinstance(value, FUNCTIONS):
             self.allowlist.add_callable(value)
         if type(value) in SCALARS or depth > MAX_DEPTH or id(value) in self.watched or self.known.reference(value) or is_tool(value):
-            return Watch(value)
+            return ValueWatch(value)
         self.watched.add(id(value))
         if isinstance(value, np.ndarray):
-            return _Array(value)
-        if is_torch(value):
-            return Watch(value) if type(value).__name__.startswith("Uninitialized") else _Tensor(value)
+            return _ArrayWatch(value)
+        if is_torch_tensor(value):
+            return ValueWatch(value) if type(value).__name__.startswith("Uninitialized") else _TensorWatch(value)
         if isinstance(value, CONTAINERS):
             return self._container(value, depth)
-        if is_a(value, *SHARDED) or (is_module(value) and "ds_id" in vars(value)):
+        if isinstance_by_name(value, *SHARDED) or (is_module(value) and "ds_id" in vars(value)):
             return self.watch_sharded(value, depth)
         if variables_of(value) is not None:
-            return _Variables(value)
+            return _VariablesWatch(value)
         if has_state_dict(value) or (not is_module(value) and is_generator(value)):
             self.allowlist.add_type(type(value))
-            return _Stateful(value)
+            return _StatefulWatch(value)
         if is_helper(value, self.allowlist.packages):
-            return Fields(value, self, depth)
-        return Opaque(value) if isinstance(value, Iterator) else Watch(value)
+            return FieldsWatch(value, self, depth)
+        return OpaqueWatch(value) if isinstance(value, Iterator) else ValueWatch(value)
 
-    def watch_sharded(self, model: Any, depth: int) -> Watch:
+    def watch_sharded(self, model: Any, depth: int) -> ValueWatch:
         """Return the watch for a sharded model. Only a subclass that knows PyTorch can save one."""
-        return Opaque(model)
+        return OpaqueWatch(model)
 
-    def _container(self, value: Any, depth: int) -> Watch:
+    def _container(self, value: Any, depth: int) -> ValueWatch:
         self.allowlist.add_type(type(value))
         if isinstance(value, defaultdict) and isinstance(value.default_factory, FUNCTIONS):
             self.allowlist.add_callable(value.default_factory)
@@ -282,10 +290,10 @@ class Watcher:
         first = next(iter(items), None)
         short = len(value) <= (WATCHED_ARRAYS if is_array(first, type(first)) else WATCHED_ITEMS)
         if short and isinstance(value, dict) and value and {str, int}.issuperset(map(type, value)):
-            return Fields(value, self, depth)
+            return FieldsWatch(value, self, depth)
         if short and isinstance(value, list | tuple) and not SCALARS.issuperset(map(type, value)):
-            return Fields(value, self, depth)
+            return FieldsWatch(value, self, depth)
         sample = items if short else islice(items, 0, COMPARED_ITEMS, min(len(value), COMPARED_ITEMS) // SAMPLED_ITEMS | 1)
         if not short or type(value) not in (tuple, frozenset):
-            return Items(value, [self.watch(item, depth + 1) for item in sample if type(item) not in SCALARS])
-        return Watch(value)
+            return ContainerWatch(value, [self.watch(item, depth + 1) for item in sample if type(item) not in SCALARS])
+        return ValueWatch(value)

@@ -19,24 +19,24 @@ from typing import Any
 import jax
 
 from keepstep.frameworks.base import AllReduce
-from keepstep.frameworks.exposed_communication import STEP_MARK, Event
+from keepstep.frameworks.exposed_communication import STEP_MARK, TraceEvent
 from keepstep.frameworks.jax import distributed as jax_group
 from keepstep.frameworks.jax import measurements
-from keepstep.frameworks.jax.arrays import array_of, fingerprint, from_node, is_on_all_ranks, node_of, to_node
-from keepstep.frameworks.jax.hyperparameters import JaxSettings
-from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.profilers import stopping_before
+from keepstep.frameworks.jax.arrays import array_to_node, fingerprint_replica, from_node, is_on_all_ranks, node_to_array, to_node
+from keepstep.frameworks.jax.hyperparameters import JaxHyperparameters
+from keepstep.frameworks.plain import PlainAdapter
+from keepstep.frameworks.profilers import stop_before_profilers
 from keepstep.patches.jax import ARRAYS, JOIN, PROFILER
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.reasons import EventReason
-from keepstep.state.arrays import NNX_CLASSES, is_a, is_array
+from keepstep.state.arrays import NNX_CLASSES, is_array, isinstance_by_name
 from keepstep.state.parts import is_generator
-from keepstep.state.rank_local import OwnState
-from keepstep.state.saved_arrays import loaded
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_arrays import load_tree
 from keepstep.state.sequences import DEQUE, LONG_LIST, pack_sequences, unpack_sequences
-from keepstep.state.tree import MAPPINGS, StateError, are_scalars, flatten
+from keepstep.state.tree import MAPPINGS, StateError, are_scalars, flatten_tree
 from keepstep.verification.selection import MAJOR_ARRAYS, choose_arrays, select_from_state
-from keepstep.verification.sketch import Kind, Leaves, Selection
+from keepstep.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves
 
 STALE = (
     "The arrays of {names} are still those passed to run.restore, so a restart would lose their updates. "
@@ -53,7 +53,7 @@ COPIES_DIFFER = (
 ROUNDING = 1e-3  # relative; two GPUs may compute the same value with different kernels
 
 
-class Jax(Plain):
+class JaxAdapter(PlainAdapter):
     """The adapter for JAX. ``device`` and ``strategy`` are None, because the script creates its own mesh."""
 
     may_profile = hasattr(jax.profiler, "ProfileData")  # older versions cannot read a profile
@@ -70,12 +70,12 @@ class Jax(Plain):
         self._by_leaves: set[str] = set()  # except for these; see ``_needs_leaves``
 
     @classmethod
-    def join(cls, environment: RankConfig) -> Jax:
+    def join(cls, environment: RankConfig) -> JaxAdapter:
         JOIN.check(jax=jax)
         ARRAYS.check(jax=jax)  # now, and not in the first restart
         if environment.place.world_size > 1 and not jax_group.has_joined() and jax._src.xla_bridge.backends_are_initialized():
             raise RuntimeError("keepstep.start connects the devices of all ranks, so call it before jax.devices() and the first JAX array")
-        jax_group.join()
+        jax_group.join_ranks()
         return cls()
 
     def begin(self, parts: dict[str, Any]) -> None:
@@ -119,7 +119,7 @@ class Jax(Plain):
         if self.store is None or self._resumed:
             return None
         leaves = {name + path: leaf for name, part in parts.items() if _is_pytree(part) for path, leaf in _leaves(part).items()}
-        ours = {path: fingerprint(leaf) for path, leaf in leaves.items() if _is_live_replica(leaf)}
+        ours = {path: fingerprint_replica(leaf) for path, leaf in leaves.items() if _is_live_replica(leaf)}
         rank = jax.process_index()
         self.store.set(f"keepstep/copies/{rank}", json.dumps(ours))
         for other in (rank - 1, rank + 1):
@@ -136,10 +136,10 @@ class Jax(Plain):
         """Whether the next step has donated an array, or replaced one inside a part."""
         return not all(_still_has(part, references) for part, references in self._finished)
 
-    def settings(self, parts: dict[str, Any]) -> JaxSettings:
-        return JaxSettings(parts, lambda part: _leaves(part) if _is_pytree(part) else {}, _with_nodes)
+    def settings(self, parts: dict[str, Any]) -> JaxHyperparameters:
+        return JaxHyperparameters(parts, lambda part: _leaves(part) if _is_pytree(part) else {}, _with_nodes)
 
-    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
         trees = {name: _leaves(part) for name, part in self._pytrees(parts).items()}
         shared, own = super().capture({name: part for name, part in parts.items() if name not in trees})
         for name, state in own.parts.items():
@@ -153,35 +153,35 @@ class Jax(Plain):
                     own.parts[name][path] = pack_sequences(leaf, to_node)
                     continue
                 try:
-                    (shared if is_on_all_ranks(leaf.sharding) else own.parts)[name][path] = node_of(leaf)
+                    (shared if is_on_all_ranks(leaf.sharding) else own.parts)[name][path] = array_to_node(leaf)
                 except StateError as error:
                     raise StateError(f"state at {name}{path}: {error}") from None
         return shared, own
 
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
+    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState) -> dict[str, Any]:
         """Return the restored parts. NNX objects are changed in place. Raises StateError naming the leaf."""
         self._resumed = True
         meshes = _meshes([parts[name] for name in shared])
-        trees = {name: _restored(name, parts[name], shared[name] | own.parts[name], meshes) for name in shared}
+        trees = {name: _restore_part(name, parts[name], shared[name] | own.parts[name], meshes) for name in shared}
         return parts | trees | super().apply({name: part for name, part in parts.items() if name not in trees}, {}, own)
 
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
         trees = {name: _leaves(part) for name, part in self._pytrees(parts).items()}
         return {name: {path: getattr(leaf, "shape", ()) for path, leaf in leaves.items()} for name, leaves in trees.items()}
 
-    def choose_samples(self, name: str, part: Any) -> Selection | None:
+    def choose_samples(self, name: str, part: Any) -> LeafSelector | None:
         if self._grows(name, part) or not _is_pytree(part):
             return None
-        found = jax.tree.leaves_with_path(_pure(part))
+        found = jax.tree.leaves_with_path(_unwrap_nnx(part))
         arrays = {index: leaf for index, (_, leaf) in enumerate(found) if is_array(leaf)}
-        chosen = choose_arrays(arrays, Kind.ARRAY, 2 * MAJOR_ARRAYS)
+        chosen = choose_arrays(arrays, ReadingKind.ARRAY, 2 * MAJOR_ARRAYS)
         paths = {index: f"/{jax.tree_util.keystr(found[index][0])}" for index in chosen}
         count = len(found)
 
-        def select(tree: Any) -> Leaves:
+        def select(tree: Any) -> SelectedLeaves:
             if self._grows(name, tree):
                 return select_from_state(tree)
-            leaves = jax.tree.leaves(_pure(tree))
+            leaves = jax.tree.leaves(_unwrap_nnx(tree))
             return [(paths[index], kind, leaves[index]) for index, kind in chosen.items()] if len(leaves) == count else []
 
         return select
@@ -189,7 +189,7 @@ class Jax(Plain):
     @contextmanager
     def trace(self, folder: Path, stop: Callable[[], None], **options: Any) -> Iterator[None]:
         starts = [(jax.profiler, "start_trace"), (jax._src.profiler, "start_trace")]
-        with jax.profiler.trace(folder, **options), stopping_before(PROFILER, stop, starts):
+        with jax.profiler.trace(folder, **options), stop_before_profilers(PROFILER, stop, starts):
             yield
 
     def open_all_reduce(self) -> AllReduce:
@@ -204,13 +204,13 @@ class Jax(Plain):
         return bool(jax.process_count() > 1 or max(spans, default=jax.device_count()) > 1)
 
     def trace_operations(self, folder: Path, stop: Callable[[], None]) -> AbstractContextManager[object]:
-        return self.trace(folder, stop, profiler_options=measurements.without_python())
+        return self.trace(folder, stop, profiler_options=measurements.make_profiler_options())
 
     def step_mark(self) -> Any:
         return jax.profiler.TraceAnnotation(STEP_MARK)
 
-    def events(self, file: Path) -> Iterator[Event]:
-        return measurements.events(file)
+    def events(self, file: Path) -> Iterator[TraceEvent]:
+        return measurements.read_trace_events(file)
 
 
 def _trains_alone(parts: dict[str, Any]) -> bool:
@@ -224,7 +224,7 @@ def _is_live_replica(leaf: Any) -> bool:
 
 
 def _is_nnx(node: Any) -> bool:
-    return is_a(node, *NNX_CLASSES)
+    return isinstance_by_name(node, *NNX_CLASSES)
 
 
 def _changes_in_place(part: Any) -> bool:
@@ -243,7 +243,7 @@ def _is_pytree(part: Any) -> bool:
 def _needs_leaves(part: Any, whole_state: Any) -> bool:
     """Whether a growing part now holds a class that only JAX can take apart, or arrays that need the script's mesh."""
     try:
-        flatten(whole_state, scalars=[])
+        flatten_tree(whole_state, scalars=[])
     except StateError:
         return True
     return jax.device_count() > 1 and any(array.ndim and array.sharding.num_devices > 1 for array in _arrays(part))
@@ -262,7 +262,7 @@ def _holds_arrays(node: Any) -> bool:
     return any(_is_nnx(leaf) or hasattr(leaf, "shape") for leaf in jax.tree.leaves(node, is_leaf=_is_nnx))
 
 
-def _pure(part: Any) -> Any:
+def _unwrap_nnx(part: Any) -> Any:
     """Return the part with each NNX object replaced by its state."""
     if "flax.nnx" not in sys.modules:
         return part
@@ -271,12 +271,12 @@ def _pure(part: Any) -> Any:
 
 def _leaves(part: Any) -> dict[str, Any]:
     """Return the leaves by path, except for functions."""
-    found = jax.tree.leaves_with_path(_pure(part))
+    found = jax.tree.leaves_with_path(_unwrap_nnx(part))
     return {jax.tree_util.keystr(path): leaf for path, leaf in found if not (callable(leaf) and inspect.isroutine(inspect.unwrap(leaf)))}
 
 
 def _arrays(part: Any) -> list[Any]:
-    return [leaf for leaf in jax.tree.leaves(_pure(part)) if isinstance(leaf, jax.Array)] if _is_pytree(part) else []
+    return [leaf for leaf in jax.tree.leaves(_unwrap_nnx(part)) if isinstance(leaf, jax.Array)] if _is_pytree(part) else []
 
 
 def _references(part: Any) -> list[Callable[[], Any]]:
@@ -288,17 +288,17 @@ def _still_has(part: Any, references: Sequence[Callable[[], Any]]) -> bool:
 
 
 def _meshes(parts: Sequence[Any]) -> list[Any]:
-    found = [getattr(getattr(leaf, "sharding", None), "mesh", None) for leaf in jax.tree.leaves(_pure(parts))]
+    found = [getattr(getattr(leaf, "sharding", None), "mesh", None) for leaf in jax.tree.leaves(_unwrap_nnx(parts))]
     if hasattr(jax.sharding, "get_mesh"):
         found.append(jax.sharding.get_mesh())
     return [mesh for mesh in dict.fromkeys(found) if isinstance(mesh, jax.sharding.Mesh)]
 
 
 def _with_nodes(name: str, part: Any, nodes: dict[str, Any]) -> Any:
-    return _restored(name, part, _leaves(part) | nodes, _meshes([part]))
+    return _restore_part(name, part, _leaves(part) | nodes, _meshes([part]))
 
 
-def _restored(name: str, part: Any, saved: dict[str, Any], meshes: Sequence[Any]) -> Any:
+def _restore_part(name: str, part: Any, saved: dict[str, Any], meshes: Sequence[Any]) -> Any:
     remedy = "Create the state the same way before run.restore"
     if odd := sorted(_leaves(part).keys() ^ saved.keys()):
         raise StateError(f"restore: {name}{odd[0]} is only in the {'saved' if odd[0] in saved else 'new'} state. {remedy}")
@@ -307,8 +307,8 @@ def _restored(name: str, part: Any, saved: dict[str, Any], meshes: Sequence[Any]
         node = saved.get(path := jax.tree_util.keystr(keys), like)
         try:
             if isinstance(node, dict) and DEQUE in node:
-                return unpack_sequences(loaded(node), from_node)
-            return array_of(node, like, meshes) if isinstance(node, dict) else loaded(node)
+                return unpack_sequences(load_tree(node), from_node)
+            return node_to_array(node, like, meshes) if isinstance(node, dict) else load_tree(node)
         except (StateError, ValueError) as error:
             raise StateError(f"restore: {name}{path}: {error}. {remedy}") from error
 
@@ -318,4 +318,4 @@ def _restored(name: str, part: Any, saved: dict[str, Any], meshes: Sequence[Any]
         sys.modules["flax.nnx"].update(old, new)
         return old
 
-    return jax.tree.map(merge, part, jax.tree.map_with_path(leaf, _pure(part)), is_leaf=_is_nnx)
+    return jax.tree.map(merge, part, jax.tree.map_with_path(leaf, _unwrap_nnx(part)), is_leaf=_is_nnx)

@@ -16,8 +16,8 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, SingleDeviceSharding
 
-from keepstep.state.saved_arrays import Reads
-from keepstep.state.shards import ARRAY, SHARDED, Box, is_sharded, read_box, sharded
+from keepstep.state.saved_arrays import ReadBatch
+from keepstep.state.shards import ARRAY, SHARDED, ShardBox, is_sharded_node, make_sharded_node, read_box
 from keepstep.state.tree import StateError
 
 SAMPLED = 1024
@@ -30,13 +30,13 @@ def is_on_all_ranks(sharding: Any) -> bool:
     return bool(sharding.is_fully_replicated and len({device.process_index for device in sharding.device_set}) == jax.process_count())
 
 
-def fingerprint(array: Any) -> float:
+def fingerprint_replica(array: Any) -> float:
     """Return a number that differs if this rank's copy of a replicated array has other values. It looks at about SAMPLED of them."""
-    values = node_of(array)["data"].ravel()
+    values = array_to_node(array)["data"].ravel()
     return float(np.abs(values[:: values.size // SAMPLED | 1].astype(np.complex128)).sum())
 
 
-def node_of(array: Any) -> dict[str, Any]:
+def array_to_node(array: Any) -> dict[str, Any]:
     """Return the node of an array. On CPUs its data is a view, so drop it before the next step donates the array. Raises StateError."""
     if array.is_deleted():
         raise StateError("this array was donated or deleted. Pass the newest state to each step, as in run.step(state=state)")
@@ -69,21 +69,21 @@ def _axis_types(mesh: Any) -> list[str]:
     return [kind.name for kind in mesh.axis_types] if _HAS_AXIS_TYPES else ["Auto"] * len(mesh.axis_names)
 
 
-def array_of(node: dict[str, Any], like: Any, meshes: Sequence[Any]) -> Any:
+def node_to_array(node: dict[str, Any], like: Any, meshes: Sequence[Any]) -> Any:
     """Rebuild an array. ``like`` is the script's value in its place, and ``meshes`` are those of the script's state. Raises StateError."""
     facts, data = json.loads(node[ARRAY]), node["data"]
-    if not is_sharded(data):
-        data = sharded(data.shape, [], (0,) * data.ndim, data)
+    if not is_sharded_node(data):
+        data = make_sharded_node(data.shape, [], (0,) * data.ndim, data)
     shape, dtype = tuple(data[SHARDED]), np.dtype(facts["dtype"])
     saved_shape = shape[:-1] if facts["key"] else shape
     if like is not None and np.shape(like) != saved_shape:
         raise StateError(f"it has the shape {np.shape(like)}, but was saved with {saved_shape}")
     if jax.dtypes.canonicalize_dtype(dtype) != dtype:
         raise StateError(f"it was saved as {dtype}, which needs jax_enable_x64")
-    sharding = _sharding(facts, getattr(like, "sharding", None), meshes)
+    sharding = _choose_sharding(facts, getattr(like, "sharding", None), meshes)
     indices = sharding.addressable_devices_indices_map(shape)
     wanted = [_box(index, shape) for index in indices.values()]
-    with Reads() as reads:
+    with ReadBatch() as reads:
         pieces = [read_box(reads, data, box, np.empty(box.shape, dtype)) for box in wanted]
     # JAX's public functions cannot create a weakly typed array, and ``device_put`` compares the values of all ranks.
     kind = jax._src.core.ShapedArray(shape, dtype, weak_type=facts["weak"])
@@ -95,16 +95,16 @@ def array_of(node: dict[str, Any], like: Any, meshes: Sequence[Any]) -> Any:
 
 
 def to_node(value: Any) -> Any:
-    """Like ``node_of``, but leave other values alone."""
-    return node_of(value) if isinstance(value, jax.Array) else value
+    """Like ``array_to_node``, but leave other values alone."""
+    return array_to_node(value) if isinstance(value, jax.Array) else value
 
 
 def from_node(node: dict[str, Any]) -> Any:
     """Undo ``to_node``, for an array that has no counterpart in the script's new state."""
-    return array_of(node, None, ()) if ARRAY in node else node
+    return node_to_array(node, None, ()) if ARRAY in node else node
 
 
-def _sharding(facts: dict[str, Any], given: Any, meshes: Sequence[Any]) -> Any:
+def _choose_sharding(facts: dict[str, Any], given: Any, meshes: Sequence[Any]) -> Any:
     """Return the saved sharding, because a step may have changed the ``given`` one. With another number of devices, prefer ``given``."""
     if isinstance(given, NamedSharding) and not isinstance(given.mesh, Mesh):  # from jax.eval_shape
         given = None
@@ -132,6 +132,6 @@ def _saved_mesh(facts: dict[str, Any]) -> Any:
     return Mesh(grid, tuple(facts["axes"]), axis_types=tuple(jax.sharding.AxisType[name] for name in facts["types"]))
 
 
-def _box(index: Sequence[slice], shape: Sequence[int]) -> Box:
+def _box(index: Sequence[slice], shape: Sequence[int]) -> ShardBox:
     spans = [range(size)[part] for part, size in zip(index, shape, strict=True)]
-    return Box(tuple(span.start for span in spans), tuple(map(len, spans)))
+    return ShardBox(tuple(span.start for span in spans), tuple(map(len, spans)))

@@ -17,13 +17,13 @@ from typing import Any
 import jax
 
 from keepstep.patches.jax import COMPILE_CACHE
-from keepstep.protocol.node_files import write_whole
+from keepstep.protocol.node_files import write_atomically
 
 MAX_BYTES = 2 << 30  # a script with ever new shapes must not fill the storage
 CHECKSUM_BYTES = 4
 
 
-class FileCache:
+class CompilationCache:
     """One file per entry, which appears whole or not at all. It starts with a checksum, because JAX's zstd format has none."""
 
     def __init__(self, folder: Path, max_bytes: int = MAX_BYTES, writers: int = 1) -> None:
@@ -53,7 +53,7 @@ class FileCache:
             return
         partial = self._path / f".{uuid.uuid4().hex}"
         try:
-            write_whole(self._path / key, value, draft=partial)
+            write_atomically(self._path / key, value, draft=partial)
             self._room -= len(value)
         finally:
             partial.unlink(missing_ok=True)
@@ -74,7 +74,7 @@ def use_job_cache() -> None:
         if path != folder:  # the script has chosen its own
             return open_cache(path)
         # On CPUs, each rank has other entries. On GPUs, all write the same ones.
-        return FileCache(Path(path), writers=jax.process_count() if jax.default_backend() == "cpu" else 1), path
+        return CompilationCache(Path(path), writers=jax.process_count() if jax.default_backend() == "cpu" else 1), path
 
     def write(original: Any, *args: Any, **options: Any) -> None:
         chosen = _write if jax.config.jax_compilation_cache_dir == folder else original

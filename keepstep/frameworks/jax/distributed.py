@@ -23,8 +23,8 @@ from jax.experimental.multihost_utils import sync_global_devices
 
 from keepstep.accelerators.vendors import listed_gpus
 from keepstep.common import exit_status
-from keepstep.common.network.untrusted_peers import cutting_strangers
-from keepstep.frameworks.gpu_presence import given_gpus, require_gpus
+from keepstep.common.network.untrusted_peers import cut_untrusted_peers
+from keepstep.frameworks.gpu_presence import read_gpu_assignment, require_gpus
 from keepstep.frameworks.jax.compilation_cache import use_job_cache
 from keepstep.patches.jax import COMPILE_CACHE, GLOO_INTERFACE, GPU_CHECK, JOIN
 from keepstep.patches.patch import PatchMismatch
@@ -57,7 +57,7 @@ def _check_version() -> None:
     JOIN.check(global_state=_state())
 
 
-def gpus_of(local_rank: int, local_world_size: int, visible: str) -> list[int] | None:
+def choose_rank_gpus(local_rank: int, local_world_size: int, visible: str) -> list[int] | None:
     """Return a rank's share of the GPUs in ``visible``, a list with commas, by position. None means all."""
     if local_world_size == 1:
         return None
@@ -66,7 +66,7 @@ def gpus_of(local_rank: int, local_world_size: int, visible: str) -> list[int] |
     return [(local_rank * each + i) % count for i in range(each)]
 
 
-def join(**given: Any) -> None:
+def join_ranks(**given: Any) -> None:
     """Join the other ranks, unless that is done. ``given`` are the script's arguments for ``jax.distributed.initialize``."""
     environment = read_environment()
     place = environment.place
@@ -76,7 +76,7 @@ def join(**given: Any) -> None:
         return
     options: dict[str, Any] = {"num_processes": place.world_size, "process_id": place.rank}
     if "JAX_LOCAL_DEVICE_IDS" not in os.environ:
-        options["local_device_ids"] = gpus_of(place.local_rank, place.local_world_size, listed_gpus(os.environ))
+        options["local_device_ids"] = choose_rank_gpus(place.local_rank, place.local_world_size, listed_gpus(os.environ))
     ours = os.environ.get("JAX_COORDINATOR_ADDRESS") or f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
     if given.get("coordinator_address", ours) == ours:
         options["coordinator_address"] = options["coordinator_bind_address"] = ours  # by default, JAX listens on all addresses
@@ -87,7 +87,7 @@ def join(**given: Any) -> None:
     if environment.shm:
         options |= {name: limit for name, limit in _NO_LIMITS.items() if name in inspect.signature(initialize).parameters}
     _configure_gloo()
-    with cutting_strangers("JAX's coordination service"):
+    with cut_untrusted_peers("JAX's coordination service"):
         initialize(**options)
     if threading.current_thread() is threading.main_thread():
         # JAX's preemption service has taken SIGTERM. We cannot turn it off, because Orbax needs it.
@@ -133,7 +133,7 @@ def _wait_for_listener(address: str) -> None:
 def _initialize(initialize: Any, /, *args: Any, **options: Any) -> None:
     if read_environment().launched:
         given = inspect.signature(initialize).bind(*args, **options).arguments
-        join(**{name: value for name, value in given.items() if value is not None})
+        join_ranks(**{name: value for name, value in given.items() if value is not None})
     else:
         initialize(*args, **options)
 
@@ -150,7 +150,7 @@ def _shutdown(shutdown: Any) -> None:
         shutdown()
 
 
-class _Exit(SystemExit):
+class _RecordedExit(SystemExit):
     """Records the exit code of a script that our launcher does not run itself, such as one behind a shell."""
 
     def __getattribute__(self, name: str) -> Any:
@@ -162,7 +162,7 @@ class _Exit(SystemExit):
 
 def _exit(leave: Any, code: Any = None, /) -> None:
     if code and has_joined() and threading.current_thread() is threading.main_thread():
-        raise _Exit(code)
+        raise _RecordedExit(code)
     leave(code)
 
 
@@ -219,7 +219,7 @@ def check_at_first_use() -> None:
 
     def checked() -> Any:
         backends = original()
-        if given_gpus() is not None:
+        if read_gpu_assignment() is not None:
             if not jax.config.jax_platforms:  # else the user has chosen, and JAX raises an error by itself
                 seen = sum(backend.local_device_count() for name, backend in backends.items() if name != "cpu")
                 require_gpus("JAX", seen, shares=read_environment().place.local_world_size)

@@ -13,11 +13,11 @@ from typing import Any
 import jax
 import numpy as np
 
-from keepstep.frameworks.jax.arrays import node_of
-from keepstep.state.hyperparameters import Change, Settings, rescaled, shown
+from keepstep.frameworks.jax.arrays import array_to_node
+from keepstep.state.hyperparameters import HyperparameterChange, PartHyperparameters, format_value, rescale_rate
 
 
-class JaxSettings(Settings):
+class JaxHyperparameters(PartHyperparameters):
     """``leaves_of`` returns the leaves of a part by path. ``with_leaves(name, part, nodes)`` returns the part with some replaced."""
 
     def __init__(
@@ -34,19 +34,22 @@ class JaxSettings(Settings):
     def optimizers(self) -> dict[str, Any]:
         return self._records
 
-    def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[Change]]:
+    def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[HyperparameterChange]]:
         parts, changes = dict(parts), []
         for name, record in self._records.items():
             edited = {path: old[name][path] for path, new in record.items() if old.get(name, {}).get(path, new) != new}
             leaves, nodes = self._hyperparameters(parts[name]) if edited else {}, {}
             for path, before in edited.items():
-                value, change = rescaled(before, record[path], _read(leaves[path])), Change(name + path, before, record[path])
-                nodes[path] = node_of(leaves[path]) | {"data": np.asarray(value, leaves[path].dtype)}
-                changes.append(change if value == change.new else replace(change, note=f"its schedule is now at {shown(value)}"))
+                value, change = (
+                    rescale_rate(before, record[path], _read(leaves[path])),
+                    HyperparameterChange(name + path, before, record[path]),
+                )
+                nodes[path] = array_to_node(leaves[path]) | {"data": np.asarray(value, leaves[path].dtype)}
+                changes.append(change if value == change.new else replace(change, note=f"its schedule is now at {format_value(value)}"))
             if nodes:
                 parts[name] = self._with_leaves(name, parts[name], nodes)
         return parts, changes
 
 
 def _read(leaf: Any) -> float:
-    return float(node_of(leaf)["data"])
+    return float(array_to_node(leaf)["data"])

@@ -12,8 +12,8 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from keepstep.frameworks.base import Prepared
-from keepstep.frameworks.exposed_communication import GPU, HOST, STEP_MARK, STREAM, Event
+from keepstep.frameworks.base import PreparedAllReduce
+from keepstep.frameworks.exposed_communication import GPU, HOST, STEP_MARK, STREAM, TraceEvent
 
 MOMENTS = ("nu", "trace")  # fields of Optax's states that have one array for each trained parameter
 PARAMETERS = ("params", "parameters")
@@ -38,14 +38,14 @@ def _has_moment(node: Any) -> bool:
     return _moment(node) is not None
 
 
-def without_python() -> Any:
+def make_profiler_options() -> Any:
     """Return options for the profiler. Tracing Python's calls would slow the steps down."""
     options = jax.profiler.ProfileOptions()
     options.python_tracer_level, options.enable_hlo_proto = 0, False
     return options
 
 
-def events(file: Path) -> Iterator[Event]:
+def read_trace_events(file: Path) -> Iterator[TraceEvent]:
     """Yield the steps of a trace, and the operations of the devices that train."""
     on_cpu = jax.default_backend() == "cpu"
     for plane in jax.profiler.ProfileData.from_file(str(file)).planes:
@@ -53,14 +53,14 @@ def events(file: Path) -> Iterator[Event]:
             has_kernels = plane.name.startswith(GPU) and line.name.startswith(STREAM)
             for event in line.events:
                 if has_kernels or event.name == STEP_MARK or (on_cpu and plane.name == HOST and _is_operation(event)):
-                    yield Event(plane.name, lane, event.name, event.start_ns, event.end_ns)
+                    yield TraceEvent(plane.name, lane, event.name, event.start_ns, event.end_ns)
 
 
 def _is_operation(event: Any) -> bool:
     return "::" not in event.name and any(name == "hlo_op" for name, _ in event.stats)
 
 
-def prepare_all_reduce(values: Any) -> Prepared:
+def prepare_all_reduce(values: Any) -> PreparedAllReduce:
     """Put a float32 vector on this rank's devices, ready to be summed over all ranks."""
     mesh = Mesh(jax.devices(), "all")
     split = PartitionSpec("all")
@@ -68,4 +68,4 @@ def prepare_all_reduce(values: Any) -> Prepared:
     copies = jax.make_array_from_process_local_data(NamedSharding(mesh, split), np.tile(values / local, local))
     shard_map = getattr(jax, "shard_map", None) or import_module("jax.experimental.shard_map").shard_map
     summed = jax.jit(shard_map(partial(jax.lax.psum, axis_name="all"), mesh=mesh, in_specs=split, out_specs=PartitionSpec()))
-    return Prepared(lambda: summed(copies).block_until_ready(), np.asarray)
+    return PreparedAllReduce(lambda: summed(copies).block_until_ready(), np.asarray)

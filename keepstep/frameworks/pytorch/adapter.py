@@ -21,10 +21,10 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
-from keepstep.common.network.agreement import Store
+from keepstep.common.network.agreement import KeyValueStore
 from keepstep.dataloading.sources import begin_restored_epoch
-from keepstep.frameworks.base import Adapter, AllReduce, Gate
-from keepstep.frameworks.plain import refuse
+from keepstep.frameworks.base import AllReduce, CopyGate, FrameworkAdapter
+from keepstep.frameworks.plain import refuse_unsupported_part
 from keepstep.frameworks.pytorch.device import CPU, choose_device, device_random_state, set_device_random_state
 from keepstep.frameworks.pytorch.distributed import gloo_threads
 from keepstep.frameworks.pytorch.distributed.default_group import create_group
@@ -32,44 +32,52 @@ from keepstep.frameworks.pytorch.distributed.process_groups import watch_collect
 from keepstep.frameworks.pytorch.distributed.timeouts import lift_timeouts
 from keepstep.frameworks.pytorch.monitoring import measurements, sizes
 from keepstep.frameworks.pytorch.monitoring.device_queue import TorchQueue
-from keepstep.frameworks.pytorch.monitoring.profiler import profiled
-from keepstep.frameworks.pytorch.monitoring.timing import Timing
-from keepstep.frameworks.pytorch.state.accumulation import Windows, ranks_may_drift, reopen
-from keepstep.frameworks.pytorch.state.ddp_buckets import BucketOrder, bucket_orders
-from keepstep.frameworks.pytorch.state.deepspeed import Engine, engine_of, is_replicated, is_saved_by
+from keepstep.frameworks.pytorch.monitoring.profiler import record_trace
+from keepstep.frameworks.pytorch.monitoring.timing import TimingHooks
+from keepstep.frameworks.pytorch.state.accumulation import AccumulationTracker, ranks_may_drift, restore_window
+from keepstep.frameworks.pytorch.state.ddp_buckets import BucketOrder, track_bucket_orders
+from keepstep.frameworks.pytorch.state.deepspeed import DeepSpeedState, find_engine_state, is_replicated, is_saved_by
 from keepstep.frameworks.pytorch.state.flat_params import FlatModule, is_flattened
-from keepstep.frameworks.pytorch.state.hyperparameters import TorchSettings
-from keepstep.frameworks.pytorch.state.lora import lora_notes
+from keepstep.frameworks.pytorch.state.hyperparameters import TorchHyperparameters
+from keepstep.frameworks.pytorch.state.lora import describe_lora_adapters
 from keepstep.frameworks.pytorch.state.modules import load_module, module_state, weight_names
-from keepstep.frameworks.pytorch.state.optimizer_tensors import Ownership
+from keepstep.frameworks.pytorch.state.optimizer_tensors import OptimizerTensorFinder
 from keepstep.frameworks.pytorch.state.optimizers import load_optimizer
-from keepstep.frameworks.pytorch.state.placement import Places, noted, placed
+from keepstep.frameworks.pytorch.state.placement import DevicePlacement, record_placement, restore_placement
 from keepstep.frameworks.pytorch.state.samples import choose_from_engine, choose_from_module, choose_from_optimizer
 from keepstep.frameworks.pytorch.state.sharded import (
-    is_zero,
+    capture_zero_state,
+    is_zero_optimizer,
+    list_parameters,
     module_nodes,
-    node_of,
     optimizer_nodes,
-    parameters,
     refuse_unsharded,
-    zero_state,
+    tensor_to_node,
 )
-from keepstep.frameworks.pytorch.state.structure_changes import Form, Trainable, form_of_module, form_of_optimizer
-from keepstep.frameworks.pytorch.state.unsharded import reshard, reshard_at_each_step
+from keepstep.frameworks.pytorch.state.structure_changes import PartStructure, RequiresGradTracker, module_structure, optimizer_structure
+from keepstep.frameworks.pytorch.state.unsharded import reshard_at_each_step, reshard_models
 from keepstep.frameworks.pytorch.state.update_hooks import announce_updates
-from keepstep.frameworks.pytorch.wrappers import ddp_modules, is_engine, scaler_of, uncompiled, unwrap
+from keepstep.frameworks.pytorch.wrappers import find_ddp_modules, find_grad_scaler, is_engine, unwrap_compiled, unwrap_module
 from keepstep.patches.pytorch import BACKGROUND_COPIES, DEFAULT_STORE, FLIGHT_RECORDER, MODULES, TENSORS, TIMEOUTS
 from keepstep.protocol.rank_config import RankConfig, RankPosition
-from keepstep.snapshot.async_copy.mutation_guard import Owned
-from keepstep.state.arrays import is_a
+from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
+from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.in_place import is_tree
-from keepstep.state.parts import capture_part, derive_generators, derive_random, load_into, random_state, seed_from, set_random_state
-from keepstep.state.rank_local import OwnState
-from keepstep.state.saved_arrays import loaded
+from keepstep.state.parts import (
+    capture_part,
+    derive_seed,
+    get_random_state,
+    reseed_generators,
+    reseed_global_generators,
+    restore_part,
+    set_random_state,
+)
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_arrays import load_tree
 from keepstep.state.sequences import pack_sequences, unpack_sequences
 from keepstep.state.shards import ENGINE
 from keepstep.state.tree import StateError
-from keepstep.verification.sketch import Selection
+from keepstep.verification.sketch import LeafSelector
 
 LOCAL_SGD = "torch.distributed.optim.PostLocalSGDOptimizer"  # its replicas differ on purpose
 SCALER = "keepstep:scaler"  # in the state of an optimizer from accelerate
@@ -82,14 +90,14 @@ def check_torch() -> None:
     DEFAULT_STORE.check(distributed=dist)
 
 
-class Torch(Adapter):
+class TorchAdapter(FrameworkAdapter):
     """The adapter for PyTorch. ``device`` is the rank's GPU, or else the CPU. ``strategy`` is None."""
 
     def __init__(self, place: RankPosition, launched: bool) -> None:
         check_torch()
         self._alone, self._world_size = place.world_size == 1, place.world_size
         self.device = choose_device(place.local_rank)
-        self.store: Store | None = None
+        self.store: KeyValueStore | None = None
         self._joined = False
         # Set at the first capture. Parameters added later count as the rank's own, which is always correct.
         self._equal: dict[str, frozenset[str]] | None = None
@@ -97,17 +105,17 @@ class Torch(Adapter):
         self._weights: dict[str, frozenset[str]] = {}
         self._lead: list[str] = []
         self._lora: dict[str, str] = {}
-        self._engines: dict[str, Engine] = {}
+        self._engines: dict[str, DeepSpeedState] = {}
         self._flat: dict[str, FlatModule] = {}
         self._in_engines: set[str] = set()  # optimizers that an engine saves
         self._is_local_sgd = False
         self._on_subgroups: list[str] = []  # of DDP. They may be different parts of a model
         self.queue = None if self.device.type == "cpu" else TorchQueue(self.device)
-        self._windows = Windows()
-        self._trainable = Trainable({})
-        self._ownership = Ownership()
+        self._windows = AccumulationTracker()
+        self._trainable = RequiresGradTracker({})
+        self._ownership = OptimizerTensorFinder()
         self._orders: dict[str, BucketOrder] = {}
-        self.timing = Timing(self.device) if launched else None
+        self.timing = TimingHooks(self.device) if launched else None
         if self.timing:
             self.timing.watch({})
         if "KEEPSTEP_SHM" in os.environ:
@@ -120,23 +128,23 @@ class Torch(Adapter):
             _, self.store = dist.distributed_c10d._world.pg_map[dist.group.WORLD]
 
     @classmethod
-    def join(cls, environment: RankConfig) -> Torch:
+    def join(cls, environment: RankConfig) -> TorchAdapter:
         return cls(environment.place, environment.launched)
 
     def begin(self, parts: dict[str, Any]) -> None:
         for name, part in parts.items():
-            refuse(name, part)
+            refuse_unsupported_part(name, part)
             refuse_unsharded(name, part)
             if isinstance(part, torch.nn.Module):
                 reshard_at_each_step(part)
-        reshard()  # or we would track the gathered parameters
+        reshard_models()  # or we would track the gathered parameters
         self._find_wrappers(parts)
-        self._is_local_sgd = not self._alone and any(is_a(part, LOCAL_SGD) for part in parts.values())
-        self._on_subgroups = [name for name, ddp in ddp_modules(parts).items() if ddp.process_group.size() < self._world_size]
+        self._is_local_sgd = not self._alone and any(isinstance_by_name(part, LOCAL_SGD) for part in parts.values())
+        self._on_subgroups = [name for name, ddp in find_ddp_modules(parts).items() if ddp.process_group.size() < self._world_size]
         self._equal = None
         self._windows.begin(parts)
-        self._trainable = Trainable(parts, self._trainable)
-        self._orders = bucket_orders(parts, self._orders)
+        self._trainable = RequiresGradTracker(parts, self._trainable)
+        self._orders = track_bucket_orders(parts, self._orders)
         if self.timing:
             self.timing.watch(parts)
 
@@ -148,34 +156,34 @@ class Torch(Adapter):
         self._engines, self._flat, self._in_engines = {}, {}, set()
         try:
             for name, part in parts.items():
-                if engine := engine_of(part):
+                if engine := find_engine_state(part):
                     self._engines[name] = engine
             for name, part in parts.items():
                 if is_saved_by(self._engines, part):
                     self._in_engines.add(name)
                 elif isinstance(part, torch.nn.Module) and any(map(is_flattened, part.parameters())):
-                    self._flat[name] = FlatModule(unwrap(part))
+                    self._flat[name] = FlatModule(unwrap_module(part))
         except StateError as error:
             raise StateError(f"restore: {name}: {error}") from error
 
     def _without_engines_optimizers(self, parts: dict[str, Any]) -> dict[str, Any]:
         return {name: part for name, part in parts.items() if name not in self._in_engines}
 
-    def settings(self, parts: dict[str, Any]) -> TorchSettings:
-        return TorchSettings(parts)
+    def settings(self, parts: dict[str, Any]) -> TorchHyperparameters:
+        return TorchHyperparameters(parts)
 
-    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
         """Return (state that is equal on all ranks, state of this rank). Tensors are not copied."""
         if self._equal is None:
             ordinary = {name: part for name, part in parts.items() if isinstance(part, torch.nn.Module) and name not in self._flat}
             self._equal = {name: self._equal_names(part) for name, part in ordinary.items()}
-            named = [(names, unwrap(parts[part])) for part, names in self._equal.items()]
+            named = [(names, unwrap_module(parts[part])) for part, names in self._equal.items()]
             self._replicated = {
                 id(p) for names, module in named for name, p in module.named_parameters(remove_duplicate=False) if name in names
             }
-            self._weights = {name: weight_names(unwrap(parts[name])) for name in self._equal}
+            self._weights = {name: weight_names(unwrap_module(parts[name])) for name in self._equal}
             self._lead = [] if self._alone else [name for name, part in parts.items() if self._equal.get(name) and _copies_buffers(part)]
-            self._lora = lora_notes(parts)
+            self._lora = describe_lora_adapters(parts)
         own: dict[str, Any] = {name: {} for name in sorted(self._in_engines)}
         shared, places, parts = {}, {}, self._without_engines_optimizers(parts)
         for name, part in parts.items():
@@ -184,48 +192,50 @@ class Torch(Adapter):
                 equal = self._equal.get(name, frozenset())
                 shared[name] = module_nodes({key: value for key, value in state.items() if key in equal})
                 own[name] = module_nodes({key: value for key, value in state.items() if key not in equal})
-            elif isinstance(part, torch.optim.Optimizer) and not is_zero(part):
-                equal_params = self._alone or {id(p) for p in parameters(part)} <= self._replicated
+            elif isinstance(part, torch.optim.Optimizer) and not is_zero_optimizer(part):
+                equal_params = self._alone or {id(p) for p in list_parameters(part)} <= self._replicated
                 (shared if equal_params else own)[name] = state
             else:
                 own[name] = state
         orders = {name: order.known for name, order in self._orders.items() if order.known is not None}
         random, window = self._random_state(), self._windows.state(parts)
-        mine = OwnState(own, random, window=window, buckets=orders, lead=self._lead, requires_grad=self._trainable.state(), lora=self._lora)
+        mine = RankLocalState(
+            own, random, window=window, buckets=orders, lead=self._lead, requires_grad=self._trainable.state(), lora=self._lora
+        )
         mine.on_device = {} if self.device.type == "cpu" else places
         mine.has_own_replica = self._is_local_sgd
         return shared, mine
 
-    def _state(self, name: str, part: Any) -> tuple[Any, Places]:
+    def _state(self, name: str, part: Any) -> tuple[Any, DevicePlacement]:
         """Return the state of a part, and where its tensors are. Weights and their optimizer state need no note: they follow the model."""
         if isinstance(part, torch.nn.Module):
-            state = self._flat[name].state() if name in self._flat else module_state(unwrap(part))
+            state = self._flat[name].state() if name in self._flat else module_state(unwrap_module(part))
             weights = state if name in self._flat else self._weights.get(name, frozenset())
             rest = {
-                key: node_of(value) if isinstance(value, DTensor) else pack_sequences(value)
+                key: tensor_to_node(value) if isinstance(value, DTensor) else pack_sequences(value)
                 for key, value in state.items()
                 if key not in weights
             }
-            others, places = noted(rest | (self._engines[name].state() if name in self._engines else {}), self.device)
+            others, places = record_placement(rest | (self._engines[name].state() if name in self._engines else {}), self.device)
         elif isinstance(part, torch.optim.Optimizer):
-            state = zero_state(part) if is_zero(part) else optimizer_nodes(part.state_dict())
-            state = state | ({SCALER: scaler.state_dict()} if (scaler := scaler_of(part)) else {})
-            others, places = noted({key: value for key, value in state.items() if key != "state"}, self.device)
+            state = capture_zero_state(part) if is_zero_optimizer(part) else optimizer_nodes(part.state_dict())
+            state = state | ({SCALER: scaler.state_dict()} if (scaler := find_grad_scaler(part)) else {})
+            others, places = record_placement({key: value for key, value in state.items() if key != "state"}, self.device)
         else:
-            return noted(capture_part(part), self.device)
+            return record_placement(capture_part(part), self.device)
         return state | others, places
 
-    def structure(self, parts: dict[str, Any]) -> Form:
+    def structure(self, parts: dict[str, Any]) -> PartStructure:
         """Return what each part must contain before its saved state fits."""
         form = {}
         for name, part in self._without_engines_optimizers(parts).items():
             if isinstance(part, torch.nn.Module):
-                form[name] = form_of_module(self._flat[name].contents() if name in self._flat else module_state(unwrap(part)))
+                form[name] = module_structure(self._flat[name].contents() if name in self._flat else module_state(unwrap_module(part)))
             elif isinstance(part, torch.optim.Optimizer):
-                form[name] = form_of_optimizer(part)
+                form[name] = optimizer_structure(part)
         return form
 
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
+    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState) -> dict[str, Any]:
         """Restore the state and return the parts. A plain tree is replaced by the saved one. Raises StateError naming the part."""
         restored = dict(parts)
         for name, part in self._without_engines_optimizers(parts).items():
@@ -235,7 +245,7 @@ class Torch(Adapter):
                     self._load_module(name, part, shared.get(name, {}) | own.parts.get(name, {}), places)
                 else:
                     state = shared[name] if name in shared else own.parts[name]
-                    restored[name] = load(part, state, places, self.device, own.replaced.get(name, ()))
+                    restored[name] = restore_torch_part(part, state, places, self.device, own.replaced.get(name, ()))
             except (StateError, RuntimeError, ValueError, KeyError) as error:
                 raise StateError(
                     f"the saved state does not fit into {name}: {error}. If the script changes its parts during training, "
@@ -245,20 +255,20 @@ class Torch(Adapter):
             if name in self._orders:
                 self._orders[name].replay(order)
         if own.window:
-            reopen(parts, own.window)
+            restore_window(parts, own.window)
         self._trainable.apply(own.requires_grad)
         self._set_random_state(own.random)
         return restored
 
-    def _load_module(self, name: str, part: Any, state: dict[str, Any], places: Places) -> None:
+    def _load_module(self, name: str, part: Any, state: dict[str, Any], places: DevicePlacement) -> None:
         if name in self._engines:
             self._engines[name].load(state.pop(ENGINE, None), places, self.device)
         if name in self._flat:
             self._flat[name].load(state)
         else:
-            load_module(unwrap(part), state, places, self.device)
+            load_module(unwrap_module(part), state, places, self.device)
 
-    def choose_samples(self, name: str, part: Any) -> Selection | None:
+    def choose_samples(self, name: str, part: Any) -> LeafSelector | None:
         if name in self._engines:
             return choose_from_engine(self._engines[name])
         if name in self._in_engines:
@@ -281,20 +291,22 @@ class Torch(Adapter):
         return next((f"{name} has flat shards that fit only {self._world_size} ranks" for name in (*self._engines, *self._flat)), None)
 
     def step_finished(self) -> None:
-        reshard()
+        reshard_models()
         self._windows.step_finished()
         for order in self._orders.values():
             order.step_finished()
 
-    def steady(self, parts: dict[str, Any]) -> Owned | None:
+    def steady(self, parts: dict[str, Any]) -> OptimizerTensors | None:
         weights = self._trainable.parameters()
         if self._flat:
             weights = [*filterfalse(is_flattened, weights), *(shard for flat in self._flat.values() for shard in flat.shards())]
         of_engines = [tensor for engine in self._engines.values() for tensor in engine.steady()]
-        owned: Owned | None = BACKGROUND_COPIES.attempt(self._ownership.find, weights, self._without_engines_optimizers(parts), of_engines)
+        owned: OptimizerTensors | None = BACKGROUND_COPIES.attempt(
+            self._ownership.find, weights, self._without_engines_optimizers(parts), of_engines
+        )
         return owned
 
-    def announce(self, gate: Gate) -> contextlib.ExitStack | None:
+    def announce(self, gate: CopyGate) -> contextlib.ExitStack | None:
         return announce_updates(gate)
 
     def stepped_optimizers(self) -> Sequence[Any]:
@@ -307,19 +319,19 @@ class Torch(Adapter):
         return self._windows.changed_since_step
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
-        derive_random(names, rank)
+        reseed_global_generators(names, rank)
         if "torch" in names:
-            torch.default_generator.manual_seed(seed_from(int(torch.randint(2**62, (1,))), rank))
+            torch.default_generator.manual_seed(derive_seed(int(torch.randint(2**62, (1,))), rank))
         if self.device.type in names and self.device.type != "cpu":
-            torch.get_device_module(self.device).manual_seed(seed_from(int(torch.randint(2**62, (1,), device=self.device)), rank))
-        derive_generators(names, parts, rank)
+            torch.get_device_module(self.device).manual_seed(derive_seed(int(torch.randint(2**62, (1,), device=self.device)), rank))
+        reseed_generators(names, parts, rank)
 
     def ranks_may_drift(self, parts: dict[str, Any]) -> bool:
         """Return whether ranks may be several steps apart."""
         return not self._alone and ranks_may_drift(parts)
 
     def trace(self, folder: Path, stop: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
-        return profiled(folder, stop)
+        return record_trace(folder, stop)
 
     def open_all_reduce(self) -> AllReduce:
         return partial(measurements.prepare_all_reduce, self.device)
@@ -335,8 +347,8 @@ class Torch(Adapter):
         gloo_threads.wait_until_idle()
 
     def _equal_names(self, module: torch.nn.Module) -> frozenset[str]:
-        named = unwrap(module).named_parameters(remove_duplicate=False)
-        ddp = uncompiled(module)
+        named = unwrap_module(module).named_parameters(remove_duplicate=False)
+        ddp = unwrap_compiled(module)
         if self._alone or (is_engine(ddp) and is_replicated(ddp)):
             return frozenset(name for name, _ in named)
         if not isinstance(ddp, DistributedDataParallel) or ddp.process_group.size() < self._world_size:
@@ -345,7 +357,7 @@ class Torch(Adapter):
         return frozenset(name for name, param in named if not isinstance(param, DTensor) and id(param) not in ignored)
 
     def _random_state(self) -> dict[str, Any]:
-        return random_state() | {"torch": torch.get_rng_state()} | device_random_state(self.device)
+        return get_random_state() | {"torch": torch.get_rng_state()} | device_random_state(self.device)
 
     def _set_random_state(self, state: dict[str, Any]) -> None:
         set_random_state(state)
@@ -355,26 +367,28 @@ class Torch(Adapter):
 
 def _copies_buffers(part: Any) -> bool:
     """Whether all ranks copy rank 0's buffers before each forward pass, and everything else in the module is shared."""
-    ddp = uncompiled(part)
+    ddp = unwrap_compiled(part)
     return isinstance(ddp, DistributedDataParallel) and ddp.broadcast_buffers and not ddp.parameters_to_ignore
 
 
-def load(part: Any, state: Any, places: Places | None = None, device: torch.device = CPU, replaced: Collection[str] = ()) -> Any:
-    """Restore ``part`` like ``load_into``, with its tensors at their ``places``. ``replaced``: see ``Originals``."""
+def restore_torch_part(
+    part: Any, state: Any, places: DevicePlacement | None = None, device: torch.device = CPU, replaced: Collection[str] = ()
+) -> Any:
+    """Restore ``part`` like ``restore_part``, with its tensors at their ``places``. ``replaced``: see ``OriginalArrays``."""
     if isinstance(part, torch.optim.Optimizer):
-        others = placed({key: value for key, value in state.items() if key != "state"}, places or {}, device)
+        others = restore_placement({key: value for key, value in state.items() if key != "state"}, places or {}, device)
         state = state | others
-        if (scale := state.pop(SCALER, None)) and (scaler := scaler_of(part)):
+        if (scale := state.pop(SCALER, None)) and (scaler := find_grad_scaler(part)):
             scaler.load_state_dict(scale)
         load_optimizer(part, state, frozenset(replaced))
         return part
     if is_tree(part):
-        return unpack_sequences(placed(state, places or {}, device, part, frozenset(replaced)))
+        return unpack_sequences(restore_placement(state, places or {}, device, part, frozenset(replaced)))
     try:
-        uploaded = placed(state, places or {}, device)
+        uploaded = restore_placement(state, places or {}, device)
     except torch.OutOfMemoryError:  # then the object has its large tensors already, and copies into them
-        uploaded = placed(state, {}, CPU)
-    restored = load_into(part, uploaded)
+        uploaded = restore_placement(state, {}, CPU)
+    restored = restore_part(part, uploaded)
     if isinstance(part, DataLoader):
-        begin_restored_epoch(part, loaded(state))
+        begin_restored_epoch(part, load_tree(state))
     return restored

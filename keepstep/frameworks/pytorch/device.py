@@ -9,14 +9,14 @@ import torch
 
 from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.accelerators.vendors import NO_GPUS
-from keepstep.frameworks.pytorch.gpus import visible_gpus
+from keepstep.frameworks.pytorch.gpus import count_visible_gpus
 
 CPU = torch.device("cpu")
 
 
 def choose_device(local_rank: int) -> torch.device:
     """Make the rank's accelerator the current one and return it. Return the CPU if there is none. Raises GpusMissing."""
-    kind, count = accelerator_type(), visible_gpus()
+    kind, count = accelerator_type(), count_visible_gpus()
     asked_for_none = NO_GPUS.items() <= os.environ.items()  # an accelerator without a row ignores these variables
     if kind is None or not count or asked_for_none or kind == "mps":  # Apple's GPUs have no backend for collectives
         return CPU

@@ -7,18 +7,18 @@ from typing import Any
 import torch
 
 from keepstep.accelerators.torch_build import accelerator_type
-from keepstep.frameworks.gpu_presence import given_gpus, require_gpus
+from keepstep.frameworks.gpu_presence import read_gpu_assignment, require_gpus
 from keepstep.patches.pytorch import MISSING_GPUS
 
 
-def visible_gpus() -> int:
+def count_visible_gpus() -> int:
     """Return the number of accelerators. Raises GpusMissing if the rank was given more."""
     seen = torch.accelerator.device_count() if accelerator_type() and torch.accelerator.is_available() else 0
-    require_gpus("PyTorch", seen, _reason)
+    require_gpus("PyTorch", seen, _explain_missing_gpus)
     return seen
 
 
-def _reason() -> str:
+def _explain_missing_gpus() -> str:
     if not torch.backends.cuda.is_built():
         return "" if accelerator_type() else f"PyTorch {torch.__version__} is built for CPUs only"
     try:
@@ -39,9 +39,9 @@ def check_at_first_use() -> None:
 
     def checked() -> Any:
         answer = original()
-        if given_gpus() is not None:
+        if read_gpu_assignment() is not None:
             if has_cuda or accelerator_type() is None:
-                require_gpus("PyTorch", int(answer), _reason)
+                require_gpus("PyTorch", int(answer), _explain_missing_gpus)
             undo.close()
         return answer
 

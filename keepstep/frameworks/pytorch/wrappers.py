@@ -7,33 +7,33 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from keepstep.state.arrays import is_a
+from keepstep.state.arrays import isinstance_by_name
 
 ACCELERATED = "accelerate.optimizer.AcceleratedOptimizer"
 
 
 def is_engine(part: Any) -> bool:
-    return is_a(part, "deepspeed.DeepSpeedEngine")
+    return isinstance_by_name(part, "deepspeed.DeepSpeedEngine")
 
 
-def scaler_of(optimizer: Any) -> Any:
+def find_grad_scaler(optimizer: Any) -> Any:
     """Return the gradient scaler that accelerate keeps in an optimizer, or None."""
-    return optimizer.scaler if is_a(optimizer, ACCELERATED) else None
+    return optimizer.scaler if isinstance_by_name(optimizer, ACCELERATED) else None
 
 
-def uncompiled(module: Any) -> Any:
+def unwrap_compiled(module: Any) -> Any:
     """Return the module inside torch.compile."""
     return module if is_engine(module) else getattr(module, "_orig_mod", module)  # an engine lends out the attributes of its module
 
 
-def unwrap(module: torch.nn.Module) -> torch.nn.Module:
+def unwrap_module(module: torch.nn.Module) -> torch.nn.Module:
     """Return the module inside DDP, an engine and torch.compile, so that parameter names do not depend on them."""
-    inner = uncompiled(module)
-    found: torch.nn.Module = uncompiled(inner.module) if isinstance(inner, DistributedDataParallel) or is_engine(inner) else inner
+    inner = unwrap_compiled(module)
+    found: torch.nn.Module = unwrap_compiled(inner.module) if isinstance(inner, DistributedDataParallel) or is_engine(inner) else inner
     return found
 
 
-def ddp_modules(parts: dict[str, Any]) -> dict[str, DistributedDataParallel]:
+def find_ddp_modules(parts: dict[str, Any]) -> dict[str, DistributedDataParallel]:
     """Return the DDP modules among the parts, also inside torch.compile."""
-    found = {name: uncompiled(part) for name, part in parts.items()}
+    found = {name: unwrap_compiled(part) for name, part in parts.items()}
     return {name: part for name, part in found.items() if isinstance(part, DistributedDataParallel)}

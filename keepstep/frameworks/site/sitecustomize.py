@@ -21,7 +21,7 @@ PYTHON_VARIABLE = "KEEPSTEP_PYTHON"  # the job's own interpreter
 PATH_LINE = f'import os, sys; "{FOLDER_VARIABLE}" in os.environ and sys.path.insert(0, os.environ["{FOLDER_VARIABLE}"])\n'
 
 
-class Hook:
+class LibraryHook:
     """``target``: a module to import. After a colon may follow its function that takes the library's module.
     ``purpose``: a phrase that can follow "KeepStep cannot". ``trains``: for a hook that adds a callback, "Class.method" in the module."""
 
@@ -32,30 +32,30 @@ class Hook:
 _SAME_RUN = "continue the tracker's run after a restart"
 _OWN_PROCESS = "make the launch tool start only this rank's process"
 HOOKS = {
-    "jax": Hook("keepstep.frameworks.jax.distributed", "tell JAX where the other ranks are"),
-    "torch": Hook("keepstep.frameworks.pytorch.distributed.process_groups", "count steps or keep other users out of process groups"),
-    "transformers.trainer": Hook("keepstep.integrations.transformers.entry:install", trains="Trainer.train"),
-    "lightning.pytorch.trainer.trainer": Hook("keepstep.integrations.lightning.entry:hook_lightning", trains="Trainer.fit"),
-    "pytorch_lightning.trainer.trainer": Hook("keepstep.integrations.lightning.entry:hook_lightning", trains="Trainer.fit"),
-    "torch.distributed.rendezvous": Hook(
+    "jax": LibraryHook("keepstep.frameworks.jax.distributed", "tell JAX where the other ranks are"),
+    "torch": LibraryHook("keepstep.frameworks.pytorch.distributed.process_groups", "count steps or keep other users out of process groups"),
+    "transformers.trainer": LibraryHook("keepstep.integrations.transformers.entry:hook_trainer", trains="Trainer.train"),
+    "lightning.pytorch.trainer.trainer": LibraryHook("keepstep.integrations.lightning.entry:hook_lightning", trains="Trainer.fit"),
+    "pytorch_lightning.trainer.trainer": LibraryHook("keepstep.integrations.lightning.entry:hook_lightning", trains="Trainer.fit"),
+    "torch.distributed.rendezvous": LibraryHook(
         "keepstep.integrations.launch_tools:hook_rendezvous", "keep the script's own process groups apart from the job's"
     ),
-    "torch.distributed.launcher.api": Hook("keepstep.integrations.launch_tools:hook_torchrun", _OWN_PROCESS),
-    "accelerate.commands.launch": Hook("keepstep.integrations.launch_tools:hook_accelerate", _OWN_PROCESS),
-    "deepspeed.launcher.runner": Hook("keepstep.integrations.launch_tools:hook_deepspeed", _OWN_PROCESS),
-    "keras": Hook("keepstep.integrations.keras.entry:hook", trains="Model.fit"),
-    "tf_keras": Hook("keepstep.integrations.keras.entry:hook", trains="Model.fit"),
-    "wandb": Hook("keepstep.integrations.trackers.wandb:hook", _SAME_RUN),
-    "mlflow.tracking.client": Hook("keepstep.integrations.trackers.mlflow:hook", _SAME_RUN),
-    "torch.utils.tensorboard.writer": Hook("keepstep.integrations.trackers.tensorboard:hook_writer", _SAME_RUN),
-    "tensorboardX.writer": Hook("keepstep.integrations.trackers.tensorboard:hook_writer", _SAME_RUN),
-    "transformers.integrations.integration_utils": Hook("keepstep.integrations.trackers.tensorboard:hook_transformers", _SAME_RUN),
-    "lightning.pytorch.loggers.csv_logs": Hook("keepstep.integrations.trackers.lightning_csv:hook", _SAME_RUN),
-    "pytorch_lightning.loggers.csv_logs": Hook("keepstep.integrations.trackers.lightning_csv:hook", _SAME_RUN),
-    "lightning.pytorch.loggers.tensorboard": Hook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
-    "pytorch_lightning.loggers.tensorboard": Hook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
-    "lightning.fabric.loggers.tensorboard": Hook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
-    "lightning_fabric.loggers.tensorboard": Hook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
+    "torch.distributed.launcher.api": LibraryHook("keepstep.integrations.launch_tools:hook_torchrun", _OWN_PROCESS),
+    "accelerate.commands.launch": LibraryHook("keepstep.integrations.launch_tools:hook_accelerate", _OWN_PROCESS),
+    "deepspeed.launcher.runner": LibraryHook("keepstep.integrations.launch_tools:hook_deepspeed", _OWN_PROCESS),
+    "keras": LibraryHook("keepstep.integrations.keras.entry:hook_keras", trains="Model.fit"),
+    "tf_keras": LibraryHook("keepstep.integrations.keras.entry:hook_keras", trains="Model.fit"),
+    "wandb": LibraryHook("keepstep.integrations.trackers.wandb:hook_wandb", _SAME_RUN),
+    "mlflow.tracking.client": LibraryHook("keepstep.integrations.trackers.mlflow:hook_mlflow", _SAME_RUN),
+    "torch.utils.tensorboard.writer": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_writer", _SAME_RUN),
+    "tensorboardX.writer": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_writer", _SAME_RUN),
+    "transformers.integrations.integration_utils": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_transformers", _SAME_RUN),
+    "lightning.pytorch.loggers.csv_logs": LibraryHook("keepstep.integrations.trackers.lightning_csv:hook_csv_logger", _SAME_RUN),
+    "pytorch_lightning.loggers.csv_logs": LibraryHook("keepstep.integrations.trackers.lightning_csv:hook_csv_logger", _SAME_RUN),
+    "lightning.pytorch.loggers.tensorboard": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
+    "pytorch_lightning.loggers.tensorboard": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
+    "lightning.fabric.loggers.tensorboard": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
+    "lightning_fabric.loggers.tensorboard": LibraryHook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
 }
 _OLDEST_PYTHON = (3, 10)
 _STEP_DOWN = """import sys
@@ -64,7 +64,7 @@ from keepstep.rank.step_down import step_down
 step_down(ProtectionReport(ProtectionLevel.NONE, *sys.argv[1:]))"""
 
 
-def install() -> None:
+def install_hooks() -> None:
     """Hook the libraries that are loaded now, and the others after their import."""
     atexit.register(_report_crash)
     loaded = [name for name in HOOKS if sys.modules.get(name)]
@@ -80,7 +80,7 @@ def export_hooks() -> None:
     os.environ[PYTHON_VARIABLE] = sys.executable
 
 
-def _run_hook(hook: Hook, library: "Any") -> None:
+def _run_hook(hook: LibraryHook, library: "Any") -> None:
     if hook.trains and os.environ.get(CALLBACKS_VARIABLE) == "0":
         return
     remedy = "Run the script with Python 3.10 or newer, and install numpy and xxhash there"
@@ -163,7 +163,7 @@ def _report_crash() -> None:
 
 if __name__ == "sitecustomize":
     sys.meta_path.append(_KeepStepFinder())
-    install()
+    install_hooks()
     sys.path[:] = [entry for entry in sys.path if entry != FOLDER]
     del sys.modules[__name__]
     import_module(__name__)  # the one that this file hides; Python ignores the error if there is none

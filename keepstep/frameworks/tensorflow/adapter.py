@@ -20,23 +20,23 @@ import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops as resources
 
 from keepstep.common.network.store import open_store
-from keepstep.frameworks.base import Adapter, AllReduce
-from keepstep.frameworks.exposed_communication import STEP_MARK, Event
+from keepstep.frameworks.base import AllReduce, FrameworkAdapter
+from keepstep.frameworks.exposed_communication import STEP_MARK, TraceEvent
 from keepstep.frameworks.gpu_presence import require_gpus
-from keepstep.frameworks.plain import refuse
-from keepstep.frameworks.profilers import stopping_before
+from keepstep.frameworks.plain import refuse_unsupported_part
+from keepstep.frameworks.profilers import stop_before_profilers
 from keepstep.frameworks.tensorflow import legacy_keras, measurements
-from keepstep.frameworks.tensorflow.hyperparameters import KerasSettings
-from keepstep.frameworks.tensorflow.keras_variables import replicas_of, spread, unwrapped
+from keepstep.frameworks.tensorflow.hyperparameters import KerasHyperparameters
+from keepstep.frameworks.tensorflow.keras_variables import pair_with_replicas, replicas_of, unwrap_variable
 from keepstep.frameworks.tensorflow.multi_worker import join_workers
 from keepstep.patches.tensorflow import MODULES, PROFILER, UNEVEN_BATCHES
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.state.parts import capture_part, derive_generators, derive_random, load_into, random_state, set_random_state
-from keepstep.state.rank_local import OwnState
-from keepstep.state.saved_arrays import loaded
+from keepstep.state.parts import capture_part, get_random_state, reseed_generators, reseed_global_generators, restore_part, set_random_state
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_arrays import load_tree
 from keepstep.state.tree import StateError
 from keepstep.verification.selection import choose_arrays
-from keepstep.verification.sketch import Kind, Selection
+from keepstep.verification.sketch import LeafSelector, ReadingKind
 
 MULTI_WORKER = "multi_worker_mirrored"
 OPTIMIZER = "optimizer#"  # starts the paths of an optimizer's variables
@@ -44,7 +44,7 @@ OTHER_DEVICES = "Resuming the state of {before} devices with {now}. They take th
 _UNLISTED = (keras.Layer, keras.Metric, keras.Variable, keras.random.SeedGenerator, tf.random.Generator)  # by tf.Module.variables
 
 
-class TensorFlow(Adapter):
+class TensorFlowAdapter(FrameworkAdapter):
     """The adapter for TensorFlow. ``strategy`` is a MirroredStrategy or a MultiWorkerMirroredStrategy."""
 
     can_reapply = True
@@ -58,12 +58,12 @@ class TensorFlow(Adapter):
         self._optimizers: list[Any] = []
         self._iterations: list[int] = []  # iterations of each optimizer after the last step
         self._mismatch: StateError | None = None  # the state belongs to a later fit, and is only partly restored
-        self._restored: tuple[dict[str, Any], OwnState] | None = None  # until the first step, see ``reapply``
+        self._restored: tuple[dict[str, Any], RankLocalState] | None = None  # until the first step, see ``reapply``
         if strategy in (None, "mirrored"):
             self.strategy = tf.distribute.MirroredStrategy(_devices(devices))
 
     @classmethod
-    def join(cls, environment: RankConfig) -> TensorFlow:
+    def join(cls, environment: RankConfig) -> TensorFlowAdapter:
         require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
         adapter = cls(environment.strategy, environment.devices)
         if environment.strategy == MULTI_WORKER:
@@ -76,15 +76,15 @@ class TensorFlow(Adapter):
 
     def begin(self, parts: dict[str, Any]) -> None:
         for name, part in parts.items():
-            refuse(name, part)
+            refuse_unsupported_part(name, part)
             if not self.is_unasked:
                 _refuse_unbuilt(name, part, parts.values())
         self._optimizers = [optimizer for optimizer in map(_optimizer_of, parts.values()) if hasattr(optimizer, "iterations")]
 
-    def settings(self, parts: dict[str, Any]) -> KerasSettings:
-        return KerasSettings(parts, _optimizer_of)
+    def settings(self, parts: dict[str, Any]) -> KerasHyperparameters:
+        return KerasHyperparameters(parts, _optimizer_of)
 
-    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
         """Return (state that is equal on all ranks, state of this rank)."""
         shared, own = {}, {}
         for name, part in parts.items():
@@ -94,20 +94,20 @@ class TensorFlow(Adapter):
                 own[name] = capture_part(part)
         # With another number of ranks, all get rank 0's batch norm statistics.
         lead = [name for name, state in shared.items() if state]
-        return shared, OwnState(own, random_state(), lead=lead)
+        return shared, RankLocalState(own, get_random_state(), lead=lead)
 
     def saved_variables(self, parts: dict[str, Any]) -> list[Any]:
         variables = [variable for part in parts.values() if _has_variables(part) for variable in _variables(part).values()]
-        return [*variables, *map(unwrapped, variables)]
+        return [*variables, *map(unwrap_variable, variables)]
 
-    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
+    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState) -> dict[str, Any]:
         """Restore the parts, and build optimizers that have no variables yet. Raises StateError naming the part and the variable."""
         # The script may still unfreeze layers or compile again before the fit that saved this state. That fit calls ``reapply``.
         first = self._restored is None or self._restored[1] is not own
         if first:
             self.awaits_variables = self.is_unasked and "fit" in own.attached
         early = (first or self.is_unasked) and own.attached.get("fit", {}).get("past")
-        shared, own.parts = loaded(shared), loaded(own.parts)  # ``reapply`` may come after the snapshot is gone
+        shared, own.parts = load_tree(shared), load_tree(own.parts)  # ``reapply`` may come after the snapshot is gone
         self._restored, self._mismatch = (shared, own), None
         self.unrestored = []
         restored = {}
@@ -122,7 +122,7 @@ class TensorFlow(Adapter):
                     self._mismatch = error
                 restored[name] = part
             else:
-                restored[name] = load_into(part, state)
+                restored[name] = restore_part(part, state)
         set_random_state(own.random)
         return restored
 
@@ -149,8 +149,8 @@ class TensorFlow(Adapter):
         return [_iterations(optimizer) for optimizer in self._optimizers]
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
-        derive_random(names, rank)
-        derive_generators(names, parts, rank)
+        reseed_global_generators(names, rank)
+        reseed_generators(names, parts, rank)
 
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
         """Return what each part must contain before its saved state fits. An optimizer depends on the number of trainable variables."""
@@ -162,21 +162,21 @@ class TensorFlow(Adapter):
                     found[name]["optimizer"] = (type(optimizer).__name__, len(part.trainable_variables))
         return found
 
-    def choose_samples(self, name: str, part: Any) -> Selection | None:
+    def choose_samples(self, name: str, part: Any) -> LeafSelector | None:
         if not _has_variables(part):
             return None
         variables = _variables(part)
         trained = {path: variable for path, variable in variables.items() if variable.trainable and not path.startswith(OPTIMIZER)}
         others = {path: variable for path, variable in variables.items() if path not in trained}
-        chosen = choose_arrays(trained, Kind.WEIGHT) | choose_arrays(others, Kind.ARRAY, 2)
-        leaves = [(f"/{path}", kind, unwrapped(replicas_of(variables[path])[0])) for path, kind in chosen.items()]
+        chosen = choose_arrays(trained, ReadingKind.WEIGHT) | choose_arrays(others, ReadingKind.ARRAY, 2)
+        leaves = [(f"/{path}", kind, unwrap_variable(replicas_of(variables[path])[0])) for path, kind in chosen.items()]
         owners = id(part), id(_optimizer_of(part))
         return lambda now: leaves if (id(now), id(_optimizer_of(now))) == owners else ()
 
     @contextmanager
     def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
         module = tf.profiler.experimental
-        with module.Profile(str(folder)), stopping_before(PROFILER, stop, [(module, "start"), (module.Profile, "__enter__")]):
+        with module.Profile(str(folder)), stop_before_profilers(PROFILER, stop, [(module, "start"), (module.Profile, "__enter__")]):
             yield
 
     trace_operations = trace  # by default, TensorFlow does not trace Python's calls
@@ -193,8 +193,8 @@ class TensorFlow(Adapter):
     def step_mark(self) -> Any:
         return tf.profiler.experimental.Trace(STEP_MARK)
 
-    def events(self, file: Path) -> Iterator[Event]:
-        return measurements.events(file)
+    def events(self, file: Path) -> Iterator[TraceEvent]:
+        return measurements.read_trace_events(file)
 
     def _assign(self, name: str, part: Any, state: dict[str, Any]) -> None:
         """Restore the variables. Raises StateError if they differ from the saved ones, but restores the model's weights first."""
@@ -220,7 +220,7 @@ class TensorFlow(Adapter):
             replicas = replicas_of(variable)
             if isinstance(state[path], list) and len(values) != len(replicas):
                 _print_once(OTHER_DEVICES.format(before=len(values), now=len(replicas)))
-            for replica, value in spread(variable, replicas, values):
+            for replica, value in pair_with_replicas(variable, replicas, values):
                 _write(replica, value)
         if odd and self.is_unasked and all(path in state or path.startswith(OPTIMIZER) for path in variables):
             self.unrestored.append(f"{name} differs in {odd[0]}")
@@ -275,7 +275,11 @@ def _devices(count: int | None) -> list[str]:
 
 
 def _has_variables(part: Any) -> bool:
-    return hasattr(type(part), "variables") or isinstance(unwrapped(part), tf.Variable | tf.random.Generator) or hasattr(part, "variables")
+    return (
+        hasattr(type(part), "variables")
+        or isinstance(unwrap_variable(part), tf.Variable | tf.random.Generator)
+        or hasattr(part, "variables")
+    )
 
 
 def is_optimizer(part: Any) -> bool:
@@ -307,7 +311,10 @@ def _refuse_unbuilt(name: str, part: Any, parts: Collection[Any]) -> None:
                 f"restore: {name} has no variables yet, so a restart could not restore them. "
                 f"Call {name}.build(model.trainable_variables) in the strategy's scope first, for the model that it trains"
             )
-    elif any(isinstance(one, keras.Layer | keras.Variable) for one in _unlisted(part)) and (optimizer := _optimizer_of(part)) is not None:
+    elif (
+        any(isinstance(one, keras.Layer | keras.Variable) for one in _find_unlisted_objects(part))
+        and (optimizer := _optimizer_of(part)) is not None
+    ):
         _refuse_unbuilt(f"{name}.optimizer", optimizer, ())  # we cannot know the order of its variables
     elif hasattr(part, "layers") and _has_variables(part) and not any(getattr(layer, "built", True) for layer in (part, *part.layers)):
         raise StateError(
@@ -320,7 +327,7 @@ def _state(part: Any) -> tuple[dict[str, Any], dict[str, list[Any]]]:
     equal, own = {}, {}
     for path, variable in _variables(part).items():
         replicas = replicas_of(variable)
-        if _stays_equal(path, unwrapped(variable)):
+        if _stays_equal(path, unwrap_variable(variable)):
             equal[path] = _read(replicas[0])
         else:
             own[path] = [_read(replica) for replica in replicas]
@@ -364,15 +371,19 @@ def _model_variables(part: Any) -> list[Any]:
     """Return a part's variables without those of an optimizer."""
     if isinstance(part, tf.random.Generator | keras.random.SeedGenerator):
         return [part.state]
-    if isinstance(unwrapped(part), tf.Variable):
+    if isinstance(unwrap_variable(part), tf.Variable):
         return [part]
     if is_optimizer(part) or legacy_keras.hides_variables(part):
         return []
-    found = [*part.variables, *legacy_keras.seed_variables(part), *(v for held in _unlisted(part) for v in _model_variables(held))]
+    found = [
+        *part.variables,
+        *legacy_keras.list_seed_variables(part),
+        *(v for held in _find_unlisted_objects(part) for v in _model_variables(held)),
+    ]
     return list({id(variable): variable for variable in found}.values())
 
 
-def _unlisted(part: Any) -> list[Any]:
+def _find_unlisted_objects(part: Any) -> list[Any]:
     """Return the objects in a tf.Module whose variables it does not list."""
     if not isinstance(part, tf.Module) or legacy_keras.is_layer(part):
         return []

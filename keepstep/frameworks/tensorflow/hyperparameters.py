@@ -14,12 +14,19 @@ from typing import Any
 import numpy as np
 
 from keepstep.frameworks.tensorflow.keras_variables import replicas_of
-from keepstep.state.hyperparameters import Change, Settings, changes_between, plain, rescaled, shown
+from keepstep.state.hyperparameters import (
+    HyperparameterChange,
+    PartHyperparameters,
+    find_changes,
+    format_value,
+    rescale_rate,
+    to_plain_value,
+)
 
 RATE = "learning_rate"
 
 
-class KerasSettings(Settings):
+class KerasHyperparameters(PartHyperparameters):
     """``optimizer_of`` returns the optimizer of a part, or None."""
 
     def __init__(self, parts: Mapping[str, Any], optimizer_of: Callable[[Any], Any]) -> None:
@@ -41,19 +48,19 @@ class KerasSettings(Settings):
     def optimizers(self) -> dict[str, Any]:
         return self._records
 
-    def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[Change]]:
+    def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[HyperparameterChange]]:
         changes = []
         for name, record in self._records.items():
             if name not in old or old[name]["number"] != record["number"]:
                 continue
             variables = _variables(self._optimizers[name])
-            for change in changes_between(name, old[name]["config"], record["config"]):
+            for change in find_changes(name, old[name]["config"], record["config"]):
                 key = change.name.removeprefix(f"{name}.")
                 if key in variables and isinstance(change.old, float) and isinstance(change.new, float):
-                    value = rescaled(change.old, change.new, _read(variables[key]))
+                    value = rescale_rate(change.old, change.new, _read(variables[key]))
                     for replica in replicas_of(variables[key]):
                         replica.assign(value)
-                    change = replace(change, note="" if value == change.new else f"its schedule is now at {shown(value)}")
+                    change = replace(change, note="" if value == change.new else f"its schedule is now at {format_value(value)}")
                 changes.append(change)
         return parts, changes
 
@@ -69,7 +76,7 @@ def _read(variable: Any) -> float:
 
 def _config(optimizer: Any) -> Any:
     try:
-        config = plain(optimizer.get_config())
+        config = to_plain_value(optimizer.get_config())
     except (NotImplementedError, TypeError, ValueError):  # a schedule of the user's
         config = {key: _read(variable) for key, variable in _variables(optimizer).items()}
     # A legacy optimizer moves its numbers into variables when it is built.

@@ -18,7 +18,7 @@ except ImportError:
 PACKAGES = (keras,) if tf_keras is None else (keras, tf_keras)
 
 
-class Callback(*(package.callbacks.Callback for package in PACKAGES)):  # type: ignore[misc]
+class DualKerasCallback(*(package.callbacks.Callback for package in PACKAGES)):  # type: ignore[misc]
     """A Keras 3 callback that tf_keras accepts too."""
 
 
@@ -44,7 +44,7 @@ def hides_variables(part: Any) -> bool:
     return False
 
 
-def seed_variables(part: Any) -> list[Any]:
+def list_seed_variables(part: Any) -> list[Any]:
     """Return the state of the random layers in a part, which its ``variables`` leave out."""
     if not isinstance(part, tf.Module):
         return []
@@ -73,7 +73,7 @@ def start_at_epoch(model: Any, epoch: int) -> None:
     undo = LEGACY_RESUME.replace(model, _maybe_load_initial_counters_from_ckpt=counters)
 
 
-def after_tracing(model: Any, action: Callable[[], None]) -> None:
+def call_after_tracing(model: Any, action: Callable[[], None]) -> None:
     """Call ``action`` before the next training step, once tracing has created the metrics. An eager model never calls it."""
     train = model.train_function
 
@@ -87,7 +87,7 @@ def after_tracing(model: Any, action: Callable[[], None]) -> None:
         undo = LEGACY_RESUME.replace(model, train_function=first_step)
 
 
-def true_batch_logs(model: Any, logs: dict[str, float]) -> dict[str, float]:
+def correct_batch_logs(model: Any, logs: dict[str, float]) -> dict[str, float]:
     """Undo a mistake of ``fit`` on several workers: each replica returns a metric's result for all of them, and it adds these up."""
     strategy = model.distribute_strategy
     if not isinstance(strategy, tf.distribute.MultiWorkerMirroredStrategy) or model.distribute_reduction_method not in ("auto", "sum"):

@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from keepstep.frameworks.base import Prepared
-from keepstep.frameworks.exposed_communication import GPU, HOST, STEP_MARK, STREAM, Event
-from keepstep.frameworks.tensorflow.keras_variables import unwrapped
+from keepstep.frameworks.base import PreparedAllReduce
+from keepstep.frameworks.exposed_communication import GPU, HOST, STEP_MARK, STREAM, TraceEvent
+from keepstep.frameworks.tensorflow.keras_variables import unwrap_variable
 
 _OPERATION = re.compile(r"[^:]+:(\w+)")  # name and type
 _ONLY_WAITS = re.compile(r"\w*(Recv|PartitionedCall|While|If|Case)")  # for other threads
@@ -22,7 +22,7 @@ _ONLY_WAITS = re.compile(r"\w*(Recv|PartitionedCall|While|If|Case)")  # for othe
 def gradient_bytes(parts: Collection[Any], optimizers: int) -> int | None:
     """Return None if there are more models than optimizers, because one may be a teacher or an average."""
     models = [found for part in parts if hasattr(type(part), "trainable_variables") and (found := part.trainable_variables)]
-    single = [part for part in parts if isinstance(unwrapped(part), tf.Variable) and part.trainable]
+    single = [part for part in parts if isinstance(unwrap_variable(part), tf.Variable) and part.trainable]
     if len(models) > max(1, optimizers):
         return None
     variables = {id(variable): variable for group in (*models, single) for variable in group}.values()
@@ -30,7 +30,7 @@ def gradient_bytes(parts: Collection[Any], optimizers: int) -> int | None:
     return sum(count * dtype.size for count, dtype in sizes if dtype.is_floating) or None
 
 
-def events(file: Path) -> Iterator[Event]:
+def read_trace_events(file: Path) -> Iterator[TraceEvent]:
     """Yield the steps of a trace, and the operations of the devices that train."""
     from tensorflow.tsl.profiler.protobuf.xplane_pb2 import XSpace
 
@@ -45,7 +45,7 @@ def events(file: Path) -> Iterator[Event]:
             for event in line.events:
                 if event.metadata_id in wanted:
                     start = line.timestamp_ns + event.offset_ps // 1000
-                    yield Event(plane.name, lane, wanted[event.metadata_id], start, start + event.duration_ps // 1000)
+                    yield TraceEvent(plane.name, lane, wanted[event.metadata_id], start, start + event.duration_ps // 1000)
 
 
 def _types(names: dict[int, str]) -> dict[int, str]:
@@ -53,7 +53,7 @@ def _types(names: dict[int, str]) -> dict[int, str]:
     return {number: kind for number, kind in found.items() if not _ONLY_WAITS.fullmatch(kind)}
 
 
-def prepare_all_reduce(strategy: Any, values: Any) -> Prepared:
+def prepare_all_reduce(strategy: Any, values: Any) -> PreparedAllReduce:
     """Put a float32 vector on this rank's devices, ready to be summed over all ranks."""
     local = len(strategy.extended.worker_devices)
     copies = strategy.run(lambda: tf.identity(values / local))
@@ -69,4 +69,4 @@ def prepare_all_reduce(strategy: Any, values: Any) -> Prepared:
         first.numpy()  # waits for the GPU
         return total
 
-    return Prepared(run, np.asarray)
+    return PreparedAllReduce(run, np.asarray)

@@ -16,16 +16,16 @@ import tensorflow as tf
 
 from keepstep.common.network.listener_guard import listen_only_at
 from keepstep.frameworks.gpu_presence import require_gpus
-from keepstep.frameworks.registry import tf_config
-from keepstep.frameworks.tensorflow.adapter import TensorFlow
+from keepstep.frameworks.registry import tf_config_variables
+from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter
 from keepstep.frameworks.tensorflow.multi_worker import refuse_keras_3_fit, wait_for_peer
 from keepstep.protocol.rank_config import RankConfig, RankPosition
-from keepstep.state.rank_local import OwnState
+from keepstep.state.rank_local import RankLocalState
 
 ALONE = ("chief", "worker", "ps")  # the roles that one process plays without a job
 
 
-class ParameterServer(TensorFlow):
+class ParameterServerAdapter(TensorFlowAdapter):
     """The chief's adapter."""
 
     def __init__(self, strategy: Any, servers: Sequence[Any]) -> None:
@@ -35,13 +35,13 @@ class ParameterServer(TensorFlow):
         self._coordinator = tf.distribute.coordinator.ClusterCoordinator(strategy)  # the script gets the same object
 
     @classmethod
-    def join(cls, environment: RankConfig) -> ParameterServer:
+    def join(cls, environment: RankConfig) -> ParameterServerAdapter:
         os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")  # else the chief waits for a dead worker, and never hands its work on
         servers = []
         if "TF_CONFIG" in os.environ:
             tf.config.set_visible_devices([], "GPU")
         else:
-            os.environ.update(tf_config(_free_addresses(len(ALONE)), 0, ALONE))
+            os.environ.update(tf_config_variables(_free_addresses(len(ALONE)), 0, ALONE))
             servers = [_start_server(role, 0) for role in ALONE[1:]]
         resolver = tf.distribute.cluster_resolver.TFConfigClusterResolver()
         cluster = resolver.cluster_spec()
@@ -57,11 +57,11 @@ class ParameterServer(TensorFlow):
         os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")
         task = tf.distribute.cluster_resolver.TFConfigClusterResolver()
         require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
-        gpus = gpu_share(len(tf.config.list_physical_devices("GPU")), environment.place) if task.task_type == "worker" else []
+        gpus = choose_worker_gpus(len(tf.config.list_physical_devices("GPU")), environment.place) if task.task_type == "worker" else []
         options = tf.compat.v1.GPUOptions(visible_device_list=",".join(map(str, gpus)), allow_growth=True)
         return _start_server(task.task_type, task.task_id, tf.compat.v1.ConfigProto(device_count={"GPU": len(gpus)}, gpu_options=options))
 
-    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
         """Return everything as the chief's own state. No other node has a replica, so its neighbor must keep a copy."""
         shared, own = super().capture(parts)
         own.parts |= {name: state | own.parts[name] for name, state in shared.items()}
@@ -72,7 +72,7 @@ class ParameterServer(TensorFlow):
         super().step_finished()
 
 
-def gpu_share(gpus: int, place: RankPosition) -> list[int]:
+def choose_worker_gpus(gpus: int, place: RankPosition) -> list[int]:
     """Return which of its node's GPUs a worker uses. TensorFlow requires the same number for all workers."""
     share = min(gpus, max(1, gpus // place.local_world_size))
     return [(place.local_rank * share + offset) % gpus for offset in range(share)]

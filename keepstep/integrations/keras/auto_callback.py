@@ -10,16 +10,16 @@ import tensorflow as tf
 
 import keepstep.run
 from keepstep.frameworks.gpu_presence import require_gpus
-from keepstep.frameworks.tensorflow.adapter import TensorFlow, is_optimizer
+from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter, is_optimizer
 from keepstep.integrations.keras.callback import KeepStep
 from keepstep.integrations.keras.fallback import fit_with_backups
 from keepstep.integrations.keras.fit_call import FitCall
-from keepstep.integrations.trainers.fallback import StepDown
+from keepstep.integrations.trainers.fallback import StepDownHandler
 from keepstep.integrations.trainers.hyperparameters import describe_keras
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.reasons import EventReason
-from keepstep.state.tree import StateError, flatten
+from keepstep.state.tree import StateError, flatten_tree
 
 _SKIPPED = (
     "KeepStep skipped a fit that had finished before the restart. The code up to the next fit runs with the newest weights, "
@@ -36,14 +36,14 @@ _PARTLY_RESTORED = (
 MAX_FITS_PER_STAGE = 1000  # each snapshot holds the callbacks' state of them all
 _FIT_COUNT = "fit_count"
 _STEP_DOWN = "step_down"  # in the memory of a stage, which may have many fits
-_abandoned: WeakKeyDictionary[Any, tuple[StepDown, str, str]] = WeakKeyDictionary()  # by model, with reason and remedy
+_abandoned: WeakKeyDictionary[Any, tuple[StepDownHandler, str, str]] = WeakKeyDictionary()  # by model, with reason and remedy
 
 
-class _RunningTensorFlow(TensorFlow):
+class _PassiveTensorFlowAdapter(TensorFlowAdapter):
     """Leaves the devices, the strategy and the seeds as the script has made them."""
 
     @classmethod
-    def join(cls, environment: RankConfig) -> TensorFlow:
+    def join(cls, environment: RankConfig) -> TensorFlowAdapter:
         require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
         return cls("none", None)
 
@@ -51,20 +51,20 @@ class _RunningTensorFlow(TensorFlow):
 def check_state(model: Any) -> None:
     """Raise an error if a snapshot of the model would fail."""
     run = keepstep.run._started
-    if run is not None and not isinstance(run._session.framework, TensorFlow):
+    if run is not None and not isinstance(run._session.framework, TensorFlowAdapter):
         raise StateError("this process takes snapshots of another framework")
     if model in _abandoned or (run is not None and run._session.stage.parts.get("model") is model):
         return
-    shared, own = TensorFlow("none", None).capture({"model": model})
-    flatten((shared, own.tree()))
+    shared, own = TensorFlowAdapter("none", None).capture({"model": model})
+    flatten_tree((shared, own.tree()))
 
 
 def fit_with_snapshots(call: FitCall) -> Any:
     """Return the result of the fit. Raises SystemExit if the job is being stopped."""
-    run, model = keepstep.run.current_or_start("tensorflow", _RunningTensorFlow), call.model
+    run, model = keepstep.run.current_or_start("tensorflow", _PassiveTensorFlowAdapter), call.model
     adapter = run._session.framework
-    assert isinstance(adapter, TensorFlow)
-    if isinstance(adapter, _RunningTensorFlow):
+    assert isinstance(adapter, TensorFlowAdapter)
+    if isinstance(adapter, _PassiveTensorFlowAdapter):
         run.strategy = adapter.strategy = model.distribute_strategy
     main = getattr(model, "optimizer", None)
     optimizers = {f"model_{name}": value for name, value in vars(model).items() if is_optimizer(value) and value is not main}
@@ -93,7 +93,7 @@ def fit_with_snapshots(call: FitCall) -> Any:
 def _prepare_stage(run: keepstep.run.Run, call: FitCall) -> None:
     run._session.end_stage()
     run._session.stages.upcoming = hyperparameters = describe_keras(call.model, call.arguments["batch_size"])
-    step_down = run._session.stage.memory[_STEP_DOWN] = StepDown(hyperparameters)
+    step_down = run._session.stage.memory[_STEP_DOWN] = StepDownHandler(hyperparameters)
     run._session.stage.memory[_FIT_COUNT] = 0
     if (earlier := step_down.recall()) and step_down.repeat(earlier, has_checkpoint=False):
         _abandoned[call.model] = step_down, earlier.reason, earlier.remedy
@@ -111,7 +111,7 @@ def _count_fit(run: keepstep.run.Run, model: Any) -> None:
 
 class _AutomaticKeepStep(KeepStep):
     is_automatic = True
-    _step_down: StepDown
+    _step_down: StepDownHandler
 
     def _guard(self) -> AbstractContextManager[None]:
         if self._run.world_size > 1:  # workers have no way to tell each other
@@ -151,7 +151,7 @@ class _AutomaticKeepStep(KeepStep):
 
     def _accept_variables(self) -> None:
         session = self._run._session
-        assert isinstance(session.framework, TensorFlow)
+        assert isinstance(session.framework, TensorFlowAdapter)
         session.framework.check_restored()
         session.stage.accept_changes()
         for difference in session.framework.unrestored:

@@ -22,13 +22,13 @@ from keepstep.common.progress import PROGRESS
 from keepstep.data import Batches
 from keepstep.frameworks.plain import refuse_keras_backend
 from keepstep.frameworks.tensorflow import legacy_keras
-from keepstep.frameworks.tensorflow.keras_variables import assign, values_of
+from keepstep.frameworks.tensorflow.keras_variables import assign_variables, read_variables
 from keepstep.integrations.keras.fallback import fit_with_backups
 from keepstep.integrations.keras.fit_call import FitCall
 from keepstep.integrations.keras.fit_input import FitInput, fetch_in_graph
-from keepstep.integrations.keras.replay import BatchReplay, EpochReplay, FitPosition, Replay
-from keepstep.integrations.keras.timing import fetch_timer
-from keepstep.integrations.trainers.attribute_tracking import Attributes, by_class
+from keepstep.integrations.keras.replay import BatchReplay, EpochReplay, FitPosition, ReplayCallback
+from keepstep.integrations.keras.timing import get_fetch_timer
+from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
 from keepstep.integrations.trainers.auto_callback import IS_AUTOMATIC
 from keepstep.patches.tensorflow import CALLBACK_ORDER
 from keepstep.protocol.protection import ProtectionReport
@@ -58,7 +58,7 @@ _LATE_PART = (
 
 
 @dataclass
-class _Fits:
+class _StageFits:
     """The fits of one stage."""
 
     finished: list[Any] = field(default_factory=list)  # the callback state of each
@@ -67,12 +67,12 @@ class _Fits:
     restored: bool = False  # the callback has called ``run.restore``, not the script
 
 
-def _fits_of(run: Run) -> _Fits:
-    fits: _Fits = run._session.stage.memory.setdefault("fits", _Fits())
+def _fits_of(run: Run) -> _StageFits:
+    fits: _StageFits = run._session.stage.memory.setdefault("fits", _StageFits())
     return fits
 
 
-class KeepStep(legacy_keras.Callback):
+class KeepStep(legacy_keras.DualKerasCallback):
     """``model.fit(data.dataset(), callbacks=[KeepStep(run, data=data)])``.
 
     ``parts`` are restored with the model, unless the script calls ``run.restore`` itself. Training resumes at the next batch.
@@ -91,7 +91,7 @@ class KeepStep(legacy_keras.Callback):
         self._list: Any = None  # keras.callbacks.CallbackList of this fit
         self._history: Any = None
         self._all: list[Any] = []  # its callbacks
-        self._others = Attributes({}, {}, run._session.warn)
+        self._others = AttributeTracker({}, {}, run._session.warn)
         self._whole_fit = self._others  # also has what ``on_train_begin`` creates, because a skipped fit does not call it
         self._saved: dict[str, Any] | None = None  # restored state, until the first batch
         self._earlier_fits = 0
@@ -107,8 +107,8 @@ class KeepStep(legacy_keras.Callback):
     def join_list(self, callback_list: Any) -> None:
         """Move to the end of the callback list, and put a helper at its start."""
         self._list, self._history = callback_list, getattr(self.model, "history", None)
-        others = [callback for callback in self._list.callbacks if callback is not self and not isinstance(callback, _First)]
-        self._list.callbacks = self._all = [_First(self), *others, self]
+        others = [callback for callback in self._list.callbacks if callback is not self and not isinstance(callback, _FirstCallback)]
+        self._list.callbacks = self._all = [_FirstCallback(self), *others, self]
 
     def run_fit(self, call: FitCall) -> Any:
         """Return the result of a fit that has this callback."""
@@ -162,7 +162,7 @@ class KeepStep(legacy_keras.Callback):
             run._session.end_stage()
             if not self._restore():
                 return
-            run._session.stage.memory |= {"fits": _Fits(restored=True), IS_AUTOMATIC: self.is_automatic}
+            run._session.stage.memory |= {"fits": _StageFits(restored=True), IS_AUTOMATIC: self.is_automatic}
             _trained.add(self.model)
         self._warn_about_unsaved(source)
         stage = run._session.stage
@@ -256,7 +256,7 @@ class KeepStep(legacy_keras.Callback):
         replay = EpochReplay(arrive, self._awaits_variables(), data, end, limit_s)
         self._start_replay(replay)
 
-    def _start_replay(self, replay: Replay) -> None:
+    def _start_replay(self, replay: ReplayCallback) -> None:
         self._patches.enter_context(replay.undo)
         replay.start(self.model, self._list)
 
@@ -286,10 +286,10 @@ class KeepStep(legacy_keras.Callback):
         del self._all[1:-1]
         self.skipped = True
 
-    def _track_callbacks(self, warn: Callable[[EventReason, str, str], None]) -> Attributes:
+    def _track_callbacks(self, warn: Callable[[EventReason, str, str], None]) -> AttributeTracker:
         parts = self._run._session.stage.parts | {"fit.model": self.model, "fit.optimizer": getattr(self.model, "optimizer", None)}
         self._run._session.stage.saves_attributes_of(self._all[1:-1])
-        return Attributes(by_class(self._all[1:-1]), parts, warn)
+        return AttributeTracker(name_by_class(self._all[1:-1]), parts, warn)
 
     def _restore_again(self, saved: dict[str, Any]) -> None:
         """Restore again: callbacks may have changed the state in ``on_train_begin`` or ``on_epoch_begin``."""
@@ -319,10 +319,10 @@ class KeepStep(legacy_keras.Callback):
     def _restore_metrics(self, values: list[list[Any]], data: Batches | None) -> None:
         if data is not None and len(self._metric_variables()) < len(values):  # Keras creates some in the first step
             if legacy_keras.is_layer(self.model):
-                legacy_keras.after_tracing(self.model, lambda: assign(self._metric_variables(), values))
+                legacy_keras.call_after_tracing(self.model, lambda: assign_variables(self._metric_variables(), values))
                 return
             self.model._symbolic_build(data_batch=data.peek())
-        assign(self._metric_variables(), values)
+        assign_variables(self._metric_variables(), values)
 
     def _metric_variables(self) -> list[Any]:
         return [variable for metric in self.model.metrics for variable in metric.variables]
@@ -330,7 +330,7 @@ class KeepStep(legacy_keras.Callback):
     # -- steps
 
     def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
-        fetch_timer().batch_begins(self.model)
+        get_fetch_timer().batch_begins(self.model)
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         self._position.batch += 1
@@ -350,7 +350,9 @@ class KeepStep(legacy_keras.Callback):
             self._list.callbacks = [self]
 
     def _batch_metrics(self, logs: dict[str, Any] | None) -> dict[str, float]:
-        return legacy_keras.true_batch_logs(self.model, _numbers(logs)) if legacy_keras.is_layer(self.model) else _numbers(logs)
+        return (
+            legacy_keras.correct_batch_logs(self.model, _pick_numbers(logs)) if legacy_keras.is_layer(self.model) else _pick_numbers(logs)
+        )
 
     def _ends_epoch(self) -> bool:
         if self._data is not None:
@@ -369,7 +371,7 @@ class KeepStep(legacy_keras.Callback):
         position = self._position
         if position.epoch_length is None and not self.params.get("steps") and self._data is None:
             position.epoch_length = position.batch
-        position.epoch, position.batch, self._logs = epoch + 1, 0, _numbers(logs)
+        position.epoch, position.batch, self._logs = epoch + 1, 0, _pick_numbers(logs)
         if self._last_batch_logs is None:
             return
         metrics, self._last_batch_logs = self._batch_metrics(self._last_batch_logs) | self._logs, None
@@ -414,13 +416,13 @@ class KeepStep(legacy_keras.Callback):
             "epochs": self.params["epochs"],
             "stopped": bool(self.model.stop_training),
             "logs": self._logs,
-            "metrics": values_of(self._metric_variables()),
+            "metrics": read_variables(self._metric_variables()),
             "callbacks": self._others.state_dict(),
             "csv": {logger.filename: os.path.getsize(logger.filename) for logger in self._csv_loggers()},
         }
 
 
-class _First(legacy_keras.Callback):
+class _FirstCallback(legacy_keras.DualKerasCallback):
     """Runs the parts of KeepStep that must come before all other callbacks."""
 
     def __init__(self, owner: KeepStep) -> None:
@@ -431,7 +433,7 @@ class _First(legacy_keras.Callback):
         self._owner.begin()
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
-        fetch_timer().batch_ends()
+        get_fetch_timer().batch_ends()
 
     def on_test_begin(self, logs: Any = None) -> None:
         self._owner.reset_stop()
@@ -444,7 +446,7 @@ class _First(legacy_keras.Callback):
             self._owner.fill_logs(logs)
 
 
-def _numbers(logs: dict[str, Any] | None) -> dict[str, float]:
+def _pick_numbers(logs: dict[str, Any] | None) -> dict[str, float]:
     """Return the numbers among the logs; other callbacks may add anything."""
     found = {}
     for name, value in (logs or {}).items():

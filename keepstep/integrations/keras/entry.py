@@ -25,7 +25,7 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.claim import RIVAL, find_other_launcher
 from keepstep.rank.concurrent_trainings import claim_for_trainer
 from keepstep.rank.step_down import step_down
-from keepstep.state.arrays import is_a
+from keepstep.state.arrays import isinstance_by_name
 
 _ADD_CALLBACK = "Call keepstep.start(), use run.strategy, and add the callback keepstep.keras.KeepStep"
 _TESTED_VERSION = "Use TensorFlow from 2.18 with Keras from 3.5"
@@ -35,7 +35,7 @@ _unprotected = partial(ProtectionReport, ProtectionLevel.NONE)
 
 
 @cache
-def hook(package: Any) -> None:
+def hook_keras(package: Any) -> None:
     """Wrap ``fit`` of keras or tf_keras. Raises PatchMismatch."""
     FIT.check(Model=package.Model)
     FIT.wrap(package.Model, fit=partial(_fit, package))
@@ -58,7 +58,7 @@ def _fit(package: Any, fit: Any, model: Any, /, *args: Any, **options: Any) -> A
 
 
 def _protect(call: FitCall) -> Any:
-    if ours := [callback for callback in call.callbacks if is_a(callback, "keepstep.integrations.keras.callback.KeepStep")]:
+    if ours := [callback for callback in call.callbacks if isinstance_by_name(callback, "keepstep.integrations.keras.callback.KeepStep")]:
         obstacle = _find_model_obstacle(call)
         return ours[0].run_fit(call) if obstacle is None else ours[0].fit_without_snapshots(call, obstacle)
     if not os.environ.get("KEEPSTEP_SHM") or os.environ.get(CALLBACKS_VARIABLE) == "0" or is_left_to_script(is_keras=True):

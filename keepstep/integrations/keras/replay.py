@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from keepstep.common.progress import PROGRESS
-from keepstep.frameworks.tensorflow.legacy_keras import Callback
+from keepstep.frameworks.tensorflow.legacy_keras import DualKerasCallback
 from keepstep.integrations.keras.fit_input import FitInput
-from keepstep.integrations.keras.timing import fetch_timer
+from keepstep.integrations.keras.timing import get_fetch_timer
 from keepstep.patches.tensorflow import REPLAY
 
 
@@ -28,7 +28,7 @@ class FitPosition:
     epoch_length: int | None = None  # in batches, if Keras had to find it out
 
 
-class Replay(Callback):
+class ReplayCallback(DualKerasCallback):
     """Takes the place of the training step and of all callbacks, until it has arrived."""
 
     def __init__(self, arrive: Callable[[], None], creates_variables: bool) -> None:
@@ -47,9 +47,9 @@ class Replay(Callback):
         PROGRESS.show()
         if self._creates_variables:  # only a real step creates them all; the restore that follows discards its update
             self._creates_variables = False
-            fetch_timer().batch_begins(self.model)
+            get_fetch_timer().batch_begins(self.model)
             self._logs = self._train(iterator)
-            fetch_timer().batch_ends()
+            get_fetch_timer().batch_ends()
         else:
             next(iterator)
         return self._logs
@@ -59,7 +59,7 @@ class Replay(Callback):
         self._arrive()
 
 
-class BatchReplay(Replay):
+class BatchReplay(ReplayCallback):
     """Reads the finished batches of the current epoch."""
 
     def __init__(self, arrive: Callable[[], None], batches: int) -> None:
@@ -74,7 +74,7 @@ class BatchReplay(Replay):
         self._finish()  # the data has become shorter
 
 
-class EpochReplay(Replay):
+class EpochReplay(ReplayCallback):
     """Passes the epochs before ``position``, and reads only what later epochs depend on. After ``limit_s``, it only counts."""
 
     def __init__(self, arrive: Callable[[], None], creates_variables: bool, data: FitInput, position: FitPosition, limit_s: float) -> None:

@@ -92,6 +92,6 @@ class FetchTimer:
 
 
 @cache
-def fetch_timer() -> FetchTimer:
+def get_fetch_timer() -> FetchTimer:
     """Return the process's timer. A graph outlives the ``fit`` that built it."""
     return FetchTimer()

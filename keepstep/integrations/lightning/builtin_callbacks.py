@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch.optim.swa_utils import AveragedModel
 
-from keepstep.frameworks.pytorch.wrappers import ddp_modules
+from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
 from keepstep.integrations.lightning.import_names import callback_class
 from keepstep.patches.lightning import UNFREEZING
 
@@ -84,7 +84,7 @@ class FinetuningState(CallbackState):
     def __init__(self, trainer: Any, callback: Any) -> None:
         super().__init__(trainer, callback)
         # DDP never averages the gradients of layers that were frozen at first. This makes snapshots keep each rank's own copy.
-        for ddp in ddp_modules({"model": trainer.model}).values():
+        for ddp in find_ddp_modules({"model": trainer.model}).values():
             ddp.parameters_to_ignore.update(name for name, param in ddp.module.named_parameters() if not param.requires_grad)
 
     def save(self) -> dict[str, Any]:

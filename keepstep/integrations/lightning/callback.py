@@ -10,9 +10,9 @@ from typing import Any
 from keepstep.common.progress import PROGRESS
 from keepstep.integrations.lightning.fallback import CheckpointFit
 from keepstep.integrations.lightning.import_names import callback_bases, describe_mismatch
-from keepstep.integrations.trainers.auto_callback import is_added, is_left_to_script
+from keepstep.integrations.trainers.auto_callback import is_added_callback, is_left_to_script
 from keepstep.integrations.trainers.hyperparameters import describe_lightning
-from keepstep.integrations.trainers.support import TrainerPatches, Unsupported, in_job
+from keepstep.integrations.trainers.support import TrainerPatches, Unsupported, is_in_job
 from keepstep.patches.patch import PatchMismatch
 
 _UPGRADE = "Use Lightning 2.5 or newer with torch 2.6 or newer, and the newest KeepStep"
@@ -33,13 +33,13 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
         self._fallback: CheckpointFit | None = None
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
-        if stage != "fit" or not in_job():
+        if stage != "fit" or not is_in_job():
             return
         self._fit = self._fallback = None
         patches = TrainerPatches(trainer)
         if self._is_scripts_own():
             return
-        self._fallback = fallback = CheckpointFit(trainer, patches, describe_lightning(module, has_callback=not is_added(self)))
+        self._fallback = fallback = CheckpointFit(trainer, patches, describe_lightning(module, has_callback=not is_added_callback(self)))
         if fallback.refusal:
             return
         try:
@@ -56,7 +56,7 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
             self._fit = self._fallback = None
 
     def _is_scripts_own(self) -> bool:
-        return is_added(self) and is_left_to_script()
+        return is_added_callback(self) and is_left_to_script()
 
     def on_train_start(self, *_: Any) -> None:
         if self._fallback is not None and self._fit is None and not self._is_scripts_own():

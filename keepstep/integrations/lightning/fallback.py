@@ -20,16 +20,16 @@ from fsspec.core import url_to_fs
 from keepstep.integrations.lightning.checkpoint_files import is_intact
 from keepstep.integrations.lightning.import_names import FINDERS, callback_class
 from keepstep.integrations.trackers.identity import is_restart
-from keepstep.integrations.trackers.lightning_csv import LogPositions, log_positions, rewind_logs
-from keepstep.integrations.trainers.fallback import StepDown, note_own_resume
+from keepstep.integrations.trackers.lightning_csv import LogPositions, read_log_positions, rewind_logs
+from keepstep.integrations.trainers.fallback import StepDownHandler, note_own_resume
 from keepstep.integrations.trainers.support import TrainerPatches, Unsupported
 from keepstep.patches.lightning import OWN_RESUME, SEARCH
 from keepstep.patches.patch import PatchMismatch
-from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.rank.claim import is_worker
 from keepstep.rank.concurrent_trainings import AMBIGUOUS, has_twin
-from keepstep.state.stage_hyperparameters import Hyperparameters
+from keepstep.state.stage_hyperparameters import HyperparameterHashes
 
 
 @dataclass
@@ -44,9 +44,9 @@ class WrittenCheckpoint:
 class CheckpointFit:
     """The fallback for one call of ``fit``. All ranks must create it together. It takes over at once if it did so before the restart."""
 
-    def __init__(self, trainer: Any, patches: TrainerPatches, hyperparameters: Hyperparameters) -> None:
+    def __init__(self, trainer: Any, patches: TrainerPatches, hyperparameters: HyperparameterHashes) -> None:
         self.refusal: Unsupported | None = None  # None until it takes over
-        self.step_down = StepDown(hyperparameters)
+        self.step_down = StepDownHandler(hyperparameters)
         self._trainer, self._patches, self._key = trainer, patches, self.step_down.key
         self._resumed: WrittenCheckpoint | None = None
         self._recent: list[WrittenCheckpoint] = []  # since the last batch began
@@ -114,7 +114,7 @@ class CheckpointFit:
     def note_logs(self) -> None:
         """Call it between batches. Lightning logs a step or an epoch only after it has written its checkpoint."""
         for checkpoint in self._recent:
-            checkpoint.logs = log_positions(self._trainer)
+            checkpoint.logs = read_log_positions(self._trainer)
             _record(checkpoint)
         self._recent.clear()
 
@@ -146,7 +146,7 @@ class CheckpointFit:
             path = _resolve_path(filepath)
             folders = {each.state_key: str(each.dirpath) for each in trainer.checkpoint_callbacks if getattr(each, "dirpath", None)}
             refusal = self.refusal.reason, self.refusal.remedy
-            self._recent.append(WrittenCheckpoint(path, self._key if is_resumable else "", folders, log_positions(trainer), refusal))
+            self._recent.append(WrittenCheckpoint(path, self._key if is_resumable else "", folders, read_log_positions(trainer), refusal))
             _record(self._recent[-1])
 
 
@@ -157,7 +157,7 @@ def _watch_later_writes(trainer_class: type) -> None:
     def save_checkpoint(save: Any, trainer: Any, filepath: Any, *args: Any, **options: Any) -> Any:
         result = save(trainer, filepath, *args, **options)
         if trainer.state.finished and trainer.is_global_zero:
-            _record(WrittenCheckpoint(_resolve_path(filepath), "", {}, log_positions(trainer), ("", "")))
+            _record(WrittenCheckpoint(_resolve_path(filepath), "", {}, read_log_positions(trainer), ("", "")))
         return result
 
     OWN_RESUME.wrap(trainer_class, save_checkpoint=save_checkpoint)
@@ -199,6 +199,6 @@ def _record(checkpoint: WrittenCheckpoint) -> None:
         with NodeFiles(Path(os.environ["KEEPSTEP_SHM"])).journal_lock().open("w") as lock:
             fcntl.lockf(lock, fcntl.LOCK_EX)
             kept = [each for each in _read_journal() if each.path != checkpoint.path and ("://" in each.path or os.path.exists(each.path))]
-            write_whole(journal, json.dumps([asdict(each) for each in (*kept, checkpoint)]).encode())
+            write_atomically(journal, json.dumps([asdict(each) for each in (*kept, checkpoint)]).encode())
     except OSError as error:
         print(f"keepstep: A restart will not find {checkpoint.path}, because KeepStep cannot write {journal}: {error}", file=sys.stderr)

@@ -13,24 +13,24 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from keepstep.common.progress import PROGRESS
-from keepstep.frameworks.pytorch.loaders.replay import idle_loaders, private_worker_seeds
+from keepstep.frameworks.pytorch.loaders.replay import isolate_worker_seeds, suppress_loaders
 from keepstep.frameworks.pytorch.state.deepspeed import has_open_window
-from keepstep.frameworks.pytorch.state.structure_changes import form_of_optimizer
+from keepstep.frameworks.pytorch.state.structure_changes import optimizer_structure
 from keepstep.frameworks.pytorch.wrappers import is_engine
 from keepstep.integrations.lightning.builtin_callbacks import CallbackState, find_callback_states
 from keepstep.integrations.lightning.checkpoint_files import is_intact
 from keepstep.integrations.lightning.fallback import CheckpointFit
 from keepstep.integrations.lightning.import_names import FINDERS, callback_class
-from keepstep.integrations.trackers.lightning_csv import log_positions, rewind_logs
+from keepstep.integrations.trackers.lightning_csv import read_log_positions, rewind_logs
 from keepstep.integrations.trainers.hyperparameters import add_lightning_setup
 from keepstep.integrations.trainers.support import TrainerPatches, Unsupported
-from keepstep.integrations.trainers.training import Modes, Training, expect_training, replaces_checkpoint
+from keepstep.integrations.trainers.training import ModuleModes, TrainerStage, expect_training, replaces_checkpoint
 from keepstep.patches.data import WORKER_SEEDS
 from keepstep.patches.lightning import FIT_LOOP
 from keepstep.reasons import EventReason
-from keepstep.state.model_files import GONE, SOURCES, Move, copy_named_file, describe_loss, location
+from keepstep.state.model_files import GONE, SOURCES, FolderRelocation, copy_named_file, current_folders, describe_loss
 from keepstep.state.pickle_guard import restrict_pickle
-from keepstep.state.tree import is_torch
+from keepstep.state.tree import is_torch_tensor
 
 _MODEL_PATHS = ("best_model_path", "kth_best_model_path", "last_model_path")  # in the state of a ModelCheckpoint
 
@@ -41,7 +41,7 @@ def _confine_checkpoint(callback: Any, name: str) -> str:
     return f"{callback.dirpath}/{inside.removesuffix(callback.FILE_EXTENSION)}{callback.FILE_EXTENSION}"
 
 
-class SnapshotFit(Training):
+class SnapshotFit(TrainerStage):
     """Follows Lightning's loops, and hands them batches in place of their data fetcher. Raises Unsupported and PatchMismatch.
 
     ``fallback`` takes over if the first snapshot fails. If ``is_scripts_own()`` when training begins, neither does anything."""
@@ -115,7 +115,7 @@ class SnapshotFit(Training):
         self._configured = list(trainer.lr_scheduler_configs)
 
     def _run(self, run: Any) -> None:
-        with private_worker_seeds():
+        with isolate_worker_seeds():
             run()
 
     def _find_parts(self) -> dict[str, Any]:
@@ -123,14 +123,14 @@ class SnapshotFit(Training):
         found = {"model": trainer.model, "datamodule": trainer.datamodule}
         found |= {f"optimizer{i}": optimizer for i, optimizer in enumerate(trainer.optimizers)}
         found |= {f"scheduler{i}": config.scheduler for i, config in enumerate(trainer.lr_scheduler_configs or self._configured)}
-        found |= {"scaler": getattr(trainer.precision_plugin, "scaler", None), "module_modes": Modes(trainer.lightning_module)}
+        found |= {"scaler": getattr(trainer.precision_plugin, "scaler", None), "module_modes": ModuleModes(trainer.lightning_module)}
         return {name: part for name, part in found.items() if part is not None}
 
     def _setup_data(self, setup_data: Any) -> None:
         """Keep Lightning from starting the loaders, which it does right after it loads their states. We start them with each epoch."""
 
         def load_states(load: Any) -> None:
-            stack.enter_context(idle_loaders())
+            stack.enter_context(suppress_loaders())
             load()
 
         with FIT_LOOP.wrap(self.loop, _load_combined_loader_states=load_states) as stack:
@@ -151,7 +151,7 @@ class SnapshotFit(Training):
             expect_training(add_lightning_setup(self._hyperparameters, trainer))
         self.restore(self._save, self._load, **found, **self._parts)
         if self._is_saving:
-            positions = self.run._session.stage.attach("csv_logs", partial(log_positions, trainer))
+            positions = self.run._session.stage.attach("csv_logs", partial(read_log_positions, trainer))
             if positions and not SOURCES.is_foreign:
                 rewind_logs(trainer, positions)
 
@@ -173,9 +173,9 @@ class SnapshotFit(Training):
             return
         session, trainer = self.run._session, self.trainer
         session.snapshots.background.before_change()  # averaging may replace the weights
-        forms = list(map(form_of_optimizer, trainer.optimizers))
+        forms = list(map(optimizer_structure, trainer.optimizers))
         call()
-        if self._has_callback("BaseFinetuning") and forms != list(map(form_of_optimizer, trainer.optimizers)):
+        if self._has_callback("BaseFinetuning") and forms != list(map(optimizer_structure, trainer.optimizers)):
             session.stage.accept_changes()
         schedulers = [] if self._has_callback("StochasticWeightAveraging") else [each.scheduler for each in trainer.lr_scheduler_configs]
         if not set(map(id, (*trainer.optimizers, *schedulers))) <= set(map(id, session.stage.parts.values())):
@@ -231,7 +231,7 @@ class SnapshotFit(Training):
             "restarting": [self.loop.restarting, self.loop._restart_stage],  # in the first epoch after ckpt_path
             "stopped": bool(self.trainer.should_stop),
             "callbacks": self._save_callbacks(),
-            "location": location(),
+            "location": current_folders(),
             "metrics": dict(self.trainer.callback_metrics),
             "averaged": [result.meta.name for result in logged if result.meta.on_epoch and result.is_tensor],  # we save torchmetrics
         }
@@ -248,7 +248,7 @@ class SnapshotFit(Training):
         self.loop.epoch_progress.load_state_dict(state["epochs"])
         self.epoch_loop.load_state_dict(state["batches"])
         for name, value in state["metrics"].items():  # Lightning keeps them on the device
-            trainer.callback_metrics[name] = value.to(trainer.strategy.root_device) if is_torch(value) else value
+            trainer.callback_metrics[name] = value.to(trainer.strategy.root_device) if is_torch_tensor(value) else value
         self._load_restart_rules(state)
         if not trainer.lr_scheduler_configs:
             trainer.lr_scheduler_configs.extend(self._configured)
@@ -261,7 +261,7 @@ class SnapshotFit(Training):
         for callback in self._plain_callbacks():
             if saved := state["callbacks"].get(callback.state_key):
                 if callback in trainer.checkpoint_callbacks and getattr(callback, "dirpath", None) and "best_model_path" in saved:
-                    saved = self._find_checkpoints(callback, saved, Move(state["location"]))
+                    saved = self._find_checkpoints(callback, saved, FolderRelocation(state["location"]))
                 callback.load_state_dict(saved)
 
     def _load_restart_rules(self, state: dict[str, Any]) -> None:
@@ -284,7 +284,7 @@ class SnapshotFit(Training):
         if names := ", ".join(state["averaged"]):
             self.warn(f"this epoch's average of {names}", "This matters only if a scheduler or a callback monitors it")
 
-    def _find_checkpoints(self, callback: Any, saved: dict[str, Any], move: Move) -> dict[str, Any]:
+    def _find_checkpoints(self, callback: Any, saved: dict[str, Any], move: FolderRelocation) -> dict[str, Any]:
         """Return the state of a ModelCheckpoint for its present folder. Lightning would forget the best model if that is a new one."""
         old = str(saved.get("dirpath"))
         is_same_folder = not SOURCES.is_foreign and not move and os.path.isdir(old)

@@ -34,7 +34,7 @@ def stable_name(name: str, host: str) -> str:
     return re.sub(r"#(?:\.\d+|[-_.: ]*#)*", "#", _TIME_OR_ID.sub("#", name))
 
 
-def next_key(*names: object) -> str | None:
+def next_run_key(*names: object) -> str | None:
     """Return the key of the run that is being opened. Return None outside a job, and in the workers of a pool: they have no order."""
     job, processes = os.environ.get("KEEPSTEP_JOB_ID"), sys.modules.get("multiprocessing")
     if not job or (processes and processes.parent_process()):

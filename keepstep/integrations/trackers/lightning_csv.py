@@ -15,20 +15,20 @@ from fsspec.core import url_to_fs
 
 from keepstep.integrations.trackers.identity import is_restart
 from keepstep.patches.trackers import CSV_HISTORY
-from keepstep.state.arrays import is_a
+from keepstep.state.arrays import isinstance_by_name
 
 BACKUP_SUFFIX = ".before-restart"
 _LOGGERS = ("lightning.pytorch.loggers.CSVLogger", "pytorch_lightning.loggers.CSVLogger")
 _row_counts: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # by writer
-Rows = list[dict[str, str]]
+CsvRows = list[dict[str, str]]
 LogPositions = list[tuple[str, int]]  # the path of each file, and its number of rows
 
 
-def hook(module: Any) -> None:
+def hook_csv_logger(module: Any) -> None:
     CSV_HISTORY.wrap(module.ExperimentWriter, __init__=_create_writer, log_metrics=_count_row)
 
 
-def log_positions(trainer: Any) -> LogPositions:
+def read_log_positions(trainer: Any) -> LogPositions:
     return CSV_HISTORY.attempt(lambda: [_position(writer) for writer in _writers(trainer)]) or []
 
 
@@ -53,7 +53,7 @@ def _count_row(log: Any, writer: Any, *args: Any, **options: Any) -> None:
 
 
 def _writers(trainer: Any) -> list[Any]:
-    writers = [logger.experiment for logger in trainer.loggers if is_a(logger, *_LOGGERS)]
+    writers = [logger.experiment for logger in trainer.loggers if isinstance_by_name(logger, *_LOGGERS)]
     return [writer for writer in writers if writer in _row_counts]  # only rank 0 has real ones
 
 
@@ -87,13 +87,13 @@ def _back_up(url: str) -> None:
     files.mv(f"{path}.new", path)
 
 
-def _read_history(url: str) -> Rows:
+def _read_history(url: str) -> CsvRows:
     """Return the file's rows. The backup adds those that the last start had not yet put back."""
     rows = _read_rows(url)
     return rows + _read_rows(url + BACKUP_SUFFIX)[len(rows) :]
 
 
-def _read_rows(url: str) -> Rows:
+def _read_rows(url: str) -> CsvRows:
     files, path = url_to_fs(url)
     if not files.isfile(path):
         return []

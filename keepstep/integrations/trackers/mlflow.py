@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from keepstep.common.tracker_flush import FLUSHERS
-from keepstep.integrations.trackers.identity import is_restart, next_key
+from keepstep.integrations.trackers.identity import is_restart, next_run_key
 from keepstep.patches.trackers import MLFLOW_RUN
 
 TAG, CHANGED = "keepstep.run", "keepstep.changed."
 _params: dict[str, dict[str, str]] = {}  # from before the restart, by run
 
 
-def hook(module: Any) -> None:
+def hook_mlflow(module: Any) -> None:
     MLFLOW_RUN.wrap(module.MlflowClient, create_run=_create_run, log_param=_log_param, log_batch=_log_batch)
 
 
@@ -22,7 +22,7 @@ def _create_run(
     create: Any, client: Any, experiment_id: str, start_time: Any = None, tags: Any = None, run_name: Any = None, **options: Any
 ) -> Any:
     tags = dict(tags or {})
-    if key := next_key("mlflow", experiment_id, run_name or tags.get("mlflow.runName")):
+    if key := next_run_key("mlflow", experiment_id, run_name or tags.get("mlflow.runName")):
         for run in client.search_runs([experiment_id], f"tags.`{TAG}` = '{key}'", max_results=1) if is_restart() else ():
             client.update_run(run.info.run_id, status="RUNNING")
             _params[run.info.run_id] = run.data.params

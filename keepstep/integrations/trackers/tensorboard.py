@@ -11,7 +11,7 @@ from typing import Any
 from weakref import WeakSet
 
 from keepstep.common.tracker_flush import FLUSHERS
-from keepstep.integrations.trackers.identity import next_key
+from keepstep.integrations.trackers.identity import next_run_key
 from keepstep.patches.trackers import LOGGER_VERSION, TRAINER_FOLDER, WRITER_FOLDER
 
 FLUSH_SECONDS = 1  # a killed rank loses what it has not written, and the default is two minutes
@@ -27,7 +27,7 @@ def _create_writer(create: Any, /, *args: Any, **options: Any) -> None:
     call = inspect.signature(create).bind(*args, **options)
     given = call.arguments
     folder, comment = given.get("log_dir") or given.get("logdir"), given.get("comment") or ""
-    if not folder and (key := next_key("writer", comment)):
+    if not folder and (key := next_run_key("writer", comment)):
         given["log_dir"] = os.path.join("runs", key + comment)
     if "://" not in str(folder):
         given.setdefault("flush_secs", FLUSH_SECONDS)
@@ -52,7 +52,7 @@ def _choose_folder(begin: Any, callback: Any, args: Any, *others: Any, **options
         owner, is_default = callback, callback.logging_dir is None
     else:  # transformers 4 has already named a folder after the time and the node
         owner, is_default = args, os.path.dirname(args.logging_dir) == runs and args.logging_dir.endswith(f"_{socket.gethostname()}")
-    if is_default and (key := next_key("trainer", args.output_dir)):
+    if is_default and (key := next_run_key("trainer", args.output_dir)):
         owner.logging_dir = os.path.join(runs, key)
     return begin(callback, args, *others, **options)
 
@@ -66,7 +66,7 @@ def _choose_version(choose: Any, logger: Any) -> Any:
     """Keep the number of the version, in a file beside the versions."""
     from fsspec.core import url_to_fs  # it comes with Lightning
 
-    if os.environ.get("KEEPSTEP_RANK") != "0" or not (key := next_key("lightning", logger.root_dir)):
+    if os.environ.get("KEEPSTEP_RANK") != "0" or not (key := next_run_key("lightning", logger.root_dir)):
         return choose(logger)
     files, path = url_to_fs(os.path.join(logger.root_dir, f".{key}"))
     with contextlib.suppress(OSError, ValueError):

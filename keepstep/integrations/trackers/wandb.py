@@ -9,7 +9,7 @@ from typing import Any
 from weakref import WeakSet
 
 from keepstep.common.tracker_flush import FLUSHERS
-from keepstep.integrations.trackers.identity import is_restart, next_key
+from keepstep.integrations.trackers.identity import is_restart, next_run_key
 from keepstep.patches.trackers import WANDB_CONFIG, WANDB_RUN
 
 # Seconds between W&B's writes to its file, and between its uploads. Both are 15 by default, and a killed rank loses that much.
@@ -18,7 +18,7 @@ INTERVALS = {WRITES: 1, UPLOADS: 5}
 _unlocked: WeakSet[Any] = WeakSet()  # the configs of resumed runs
 
 
-def hook(wandb: Any) -> None:
+def hook_wandb(wandb: Any) -> None:
     WANDB_RUN.wrap(wandb, init=_continue_run)
     for name, seconds in INTERVALS.items() if WANDB_RUN.is_on else ():
         if not any(variable.endswith(name[1:].upper()) for variable in os.environ):
@@ -26,7 +26,7 @@ def hook(wandb: Any) -> None:
 
 
 def _continue_run(init: Any, /, *args: Any, **options: Any) -> Any:
-    added = {} if len(args) > 3 else _added(options)  # the fourth is the id
+    added = {} if len(args) > 3 else _resume_options(options)  # the fourth is the id
     run = init(*args, **options | added)
     if added and is_restart():
         WANDB_CONFIG.attempt(_unlock_config, run.config)
@@ -45,7 +45,7 @@ def _wait_for_flush(interval_s: float | None) -> None:
         print("keepstep: This W&B does not flush at intervals, so it may lack the last values. Install wandb>=0.32", flush=True)
 
 
-def _added(options: dict[str, Any]) -> dict[str, str]:
+def _resume_options(options: dict[str, Any]) -> dict[str, str]:
     """Return the options that continue the run, except where the user has chosen."""
     settings = options.get("settings")
 
@@ -56,7 +56,7 @@ def _added(options: dict[str, Any]) -> dict[str, str]:
     if chosen("resume") not in (None, "", "allow") or any(map(chosen, ("resume_from", "fork_from", "sweep_id", "launch"))):
         return {}
     # A script may pass the id that it has saved, but only after a restart. Its later runs must keep their keys.
-    key = next_key("wandb", *map(options.get, ("project", "group", "job_type", "name")))
+    key = next_run_key("wandb", *map(options.get, ("project", "group", "job_type", "name")))
     if key is None:
         return {}
     if options.get("id") or chosen("run_id"):

@@ -14,23 +14,31 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any
 
-from keepstep.frameworks.attributes.allowlist import Allowlist
+from keepstep.frameworks.attributes.allowlist import RestoreAllowlist
 from keepstep.frameworks.attributes.kinds import (
     FUNCTIONS,
     KERAS,
     TRAINERS,
-    assigned_by,
+    find_library_attributes,
     has_state_dict,
     is_module,
     is_tool,
     package_of,
     set_field,
 )
-from keepstep.frameworks.attributes.values import LOAD_ERRORS, Known, Loader, Node, NotAllowed, Saver, Unsaved
-from keepstep.frameworks.attributes.watches import WATCHED_ITEMS, Fields, Watch, Watcher
+from keepstep.frameworks.attributes.values import (
+    LOAD_ERRORS,
+    DisallowedValueError,
+    KnownObjects,
+    UnsavableValueError,
+    ValueLoader,
+    ValueNode,
+    ValueSaver,
+)
+from keepstep.frameworks.attributes.watches import WATCHED_ITEMS, FieldsWatch, ValueWatch, WatchFactory
 from keepstep.reasons import EventReason
-from keepstep.state.elastic import same
-from keepstep.state.model_files import SOURCES, SUFFIXES, Move, copy_named_file, describe_loss, location
+from keepstep.state.elastic import trees_equal
+from keepstep.state.model_files import SOURCES, SUFFIXES, FolderRelocation, copy_named_file, current_folders, describe_loss
 from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import SCALARS, StateError
 
@@ -53,7 +61,7 @@ SMALL = 65536  # values; a larger attribute is left to its owner's state_dict, s
 _SET_BY_KERAS = frozenset({"params", "model", "_model", "progbar"})
 
 
-def by_class(objects: Iterable[Any]) -> dict[str, Any]:
+def name_by_class(objects: Iterable[Any]) -> dict[str, Any]:
     """Name objects by their class, with a number from the second of a class on."""
     named, counts = {}, Counter[str]()
     for each in objects:
@@ -63,34 +71,36 @@ def by_class(objects: Iterable[Any]) -> dict[str, Any]:
     return named
 
 
-class _ShardedWatcher(Watcher):
+class _ShardedWatcher(WatchFactory):
     """Also watches the shards of models that FSDP or DeepSpeed has wrapped."""
 
-    def watch_sharded(self, model: Any, depth: int) -> Watch:
+    def watch_sharded(self, model: Any, depth: int) -> ValueWatch:
         from keepstep.integrations.trainers.sharded_attributes import watch_sharded  # it imports torch
 
         return watch_sharded(model, self, depth)
 
 
-class Attributes:
+class AttributeTracker:
     """A part with the attributes of ``owners``. Create it after the hooks for the start of training have run.
 
     ``parts`` are objects that are saved elsewhere. For a torch module among the owners, that must include its weights. An owner's own
-    ``state_dict`` is saved too, unless it is a part or belongs to Lightning. ``warn`` is ``Reporter.warn``.
+    ``state_dict`` is saved too, unless it is a part or belongs to Lightning. ``warn`` is ``RankReporter.warn``.
     """
 
     def __init__(self, owners: Mapping[str, Any], parts: Mapping[str, Any], warn: Callable[[EventReason, str, str], None]) -> None:
         self.attribute_owners, self._warn = dict(owners), warn
-        self._known = Known({**parts, **owners})
-        self._allowlist = Allowlist({package_of(type(owner)) for owner in owners.values()} - TRAINERS - KERAS - {"torch", "keepstep"})
-        self._owners: dict[str, Fields] = {}
+        self._known = KnownObjects({**parts, **owners})
+        self._allowlist = RestoreAllowlist(
+            {package_of(type(owner)) for owner in owners.values()} - TRAINERS - KERAS - {"torch", "keepstep"}
+        )
+        self._owners: dict[str, FieldsWatch] = {}
         self._flags: dict[str, set[Any]] = {}  # by path of an object: its attributes that training had set to True at the last snapshot
         self._guards: dict[str, dict[Any, set[Any]]] = {}  # by that path and a lost attribute: the flags that were set together with it
-        self._withheld: list[tuple[Fields, str, Any, Any]] = []  # object, its path, flag, lost attribute
+        self._withheld: list[tuple[FieldsWatch, str, Any, Any]] = []  # object, its path, flag, lost attribute
         watcher = _ShardedWatcher(self._known, self._allowlist)
         for name, owner in owners.items():
             for key, each, managed in _holders(name, owner):
-                self._owners[key] = Fields(each, watcher, 0, weights=False, skipped=_skipped(each) | managed)
+                self._owners[key] = FieldsWatch(each, watcher, 0, weights=False, skipped=_skipped_attributes(each) | managed)
                 self._owners[key].locked = _keras_paths(each) | _trainer_constants(each)
         self._name_keys()
         self._files = {path for name in owners.keys() & self._owners.keys() for path in _constant_files(self._owners[name])}
@@ -109,7 +119,7 @@ class Attributes:
             for index, key in enumerate(islice(value, WATCHED_ITEMS)) if isinstance(value, dict) else ():
                 self._known.add_key(f"{path}#{index}", key)
 
-    def keep_changes(self, earlier: Attributes, changes: Mapping[str, Any]) -> None:
+    def keep_changes(self, earlier: AttributeTracker, changes: Mapping[str, Any]) -> None:
         """Also save ``changes``, a result of ``earlier.state_dict()``. Use it for work before training that a restart leaves out."""
         for name in changes.keys() & self._owners.keys():
             self._owners[name].rewind(earlier._owners[name], changes[name])
@@ -119,7 +129,7 @@ class Attributes:
     def state_dict(self) -> dict[str, Any]:
         """Return the attributes that changed since training began, by owner. Warn about those that cannot be saved."""
         self._warn_about_withheld_flags()
-        saver, state = Saver(self._known, self._allowlist), {}
+        saver, state = ValueSaver(self._known, self._allowlist), {}
         for name, owner in self._owners.items():
             if name not in self._asked and owner.is_untouched():
                 continue
@@ -130,41 +140,43 @@ class Attributes:
             if name in self._asked:
                 changes[OWN_STATE] = owner.value.state_dict()
             for path, value in unsaved.items():
-                if path.removeprefix(f"{name}.").partition(".")[0] not in assigned_by(KERAS, owner.value):  # Keras creates it again
+                if path.removeprefix(f"{name}.").partition(".")[0] not in find_library_attributes(
+                    KERAS, owner.value
+                ):  # Keras creates it again
                     self._warn(EventReason.STATE_NOT_SAVED, path, UNSAVED.format(path=path, what=_describe(value)))
             if changes:
                 state[name] = changes
         if files := {path: path in saver.files for path in sorted(saver.files | self._files) if os.path.exists(path)}:
-            state[FILES] = {"location": location(), "changed": {os.path.abspath(path): changed for path, changed in files.items()}}
+            state[FILES] = {"location": current_folders(), "changed": {os.path.abspath(path): changed for path, changed in files.items()}}
         return state
 
-    def _changes(self, parent: Fields, path: str, saver: Saver, unsaved: dict[str, Any]) -> dict[Any, Node]:
+    def _changes(self, parent: FieldsWatch, path: str, saver: ValueSaver, unsaved: dict[str, Any]) -> dict[Any, ValueNode]:
         now, found = parent.fields(), {}
         for key in parent.watches | now:
             watch = parent.watches.get(key)
             if key not in now:
                 found[key] = {"deleted": True}
-            elif type(watch) is not Watch or now[key] is not watch.value or watch.dirty:
+            elif type(watch) is not ValueWatch or now[key] is not watch.value or watch.dirty:
                 seen = len(saver.seen)
                 try:
                     if node := self._change(watch, now[key], f"{path}.{key}", saver, unsaved):
                         if not parent.may_restore(key):
-                            raise NotAllowed(now[key])
+                            raise DisallowedValueError(now[key])
                         found[key] = node
                 except Exception as error:  # the script's objects can be anything, and must not end training
                     while len(saver.seen) > seen:  # nothing may refer to the parts of this value
                         saver.seen.popitem()
                     found[key] = {"lost": True}
-                    if isinstance(error, NotAllowed):
+                    if isinstance(error, DisallowedValueError):
                         text = NOT_ALLOWED.format(path=f"{path}.{key}", what=_describe(error.value))
                         self._warn(EventReason.STATE_NOT_SAVED, f"{path}.{key}", text)
-                    elif not _only_tools(now[key]):
-                        unsaved[f"{path}.{key}"] = error.value if isinstance(error, Unsaved) else now[key]
+                    elif not _has_only_tools(now[key]):
+                        unsaved[f"{path}.{key}"] = error.value if isinstance(error, UnsavableValueError) else now[key]
         if found:
             self._note_guards(found, path)
         return found
 
-    def _note_guards(self, changes: dict[Any, Node], path: str) -> None:
+    def _note_guards(self, changes: dict[Any, ValueNode], path: str) -> None:
         """Add to each lost value the flags that may say that it is set up: those that became True when it appeared."""
         flags = _find_flags(changes)
         new_flags = flags - self._flags.get(path, set())
@@ -181,14 +193,14 @@ class Attributes:
             if parent.fields().get(flag) is not True:
                 self._warn(EventReason.STATE_NOT_SAVED, f"{path}.{flag}", FLAG_WITHHELD.format(path=f"{path}.{flag}", lost=lost))
 
-    def _change(self, watch: Watch | None, value: Any, path: str, saver: Saver, unsaved: dict[str, Any]) -> Node | None:
-        if watch is not None and type(value) in SCALARS and not watch.dirty and same(value, watch.value):
+    def _change(self, watch: ValueWatch | None, value: Any, path: str, saver: ValueSaver, unsaved: dict[str, Any]) -> ValueNode | None:
+        if watch is not None and type(value) in SCALARS and not watch.dirty and trees_equal(value, watch.value):
             return None
         if watch is None or value is not watch.value or type(value) in SCALARS:
             if watch is not None and type(watch.value) in SCALARS:
                 watch.dirty = True
             return saver.save(value, path)
-        if isinstance(watch, Fields) and watch.by_field:
+        if isinstance(watch, FieldsWatch) and watch.by_field:
             saver.seen[id(value)] = path, value
             return {"fields": changes} if (changes := self._changes(watch, path, saver, unsaved)) else None
         watch.dirty = watch.dirty or watch.changed()
@@ -198,15 +210,15 @@ class Attributes:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the saved attributes. Warn about those that do not fit."""
-        files = state.get(FILES, {"location": location(), "changed": {}})
-        move = Move(files["location"])
+        files = state.get(FILES, {"location": current_folders(), "changed": {}})
+        move = FolderRelocation(files["location"])
         for path, changed in files["changed"].items():
             if not path.endswith(SUFFIXES):  # it could replace the job's code
                 raise StateError(f"restore: the checkpoint names {path!r} as a model file, so KeepStep did not write it. Use another one")
             # Within a job, the steps that are about to be repeated may have replaced the file.
-            if not copy_named_file(path, move.relocated(path), replace=changed) and (move or not changed):
+            if not copy_named_file(path, move.relocate_path(path), replace=changed) and (move or not changed):
                 self._warn(EventReason.STATE_NOT_SAVED, path, describe_loss(path))
-        loader = Loader(self._known, self._allowlist, move)
+        loader = ValueLoader(self._known, self._allowlist, move)
         for name, owner in self._owners.items():
             changes = dict(state.get(name, {}))
             own_state = changes.pop(OWN_STATE, None)
@@ -215,7 +227,7 @@ class Attributes:
                     owner.value.load_state_dict(own_state)
                 self._restore(owner, changes, name, loader, resets=name not in self._with_state)
 
-    def _restore(self, parent: Fields, changes: dict[Any, Node], path: str, loader: Loader, resets: bool) -> None:
+    def _restore(self, parent: FieldsWatch, changes: dict[Any, ValueNode], path: str, loader: ValueLoader, resets: bool) -> None:
         """``resets``: undo what hooks that ran again have done to numbers that training had left alone."""
         now = parent.fields()
         withheld = _find_guards(changes, now)
@@ -231,7 +243,7 @@ class Attributes:
                 if "deleted" in node:
                     if key in now:
                         delattr(parent.value, key)
-                elif node or isinstance(watch, Fields):
+                elif node or isinstance(watch, FieldsWatch):
                     value = self._restored(watch, node, inner, loader, resets)
                     if node and (key not in now or now[key] is not value):
                         set_field(parent.value, key, value)
@@ -240,15 +252,15 @@ class Attributes:
             except LOAD_ERRORS as error:
                 self._warn(EventReason.STATE_NOT_SAVED, inner, UNRESTORED.format(path=inner, error=error))
 
-    def _restored(self, watch: Watch | None, node: Node, path: str, loader: Loader, resets: bool) -> Any:
+    def _restored(self, watch: ValueWatch | None, node: ValueNode, path: str, loader: ValueLoader, resets: bool) -> Any:
         if not node or "fields" in node:
-            if not isinstance(watch, Fields):
+            if not isinstance(watch, FieldsWatch):
                 raise LookupError("it has another type")
             loader.seen[path] = watch.value
             self._restore(watch, node.get("fields", {}), path, loader, resets)
             return watch.value
         if "in_place" in node:
-            if watch is None or type(watch) is Watch:
+            if watch is None or type(watch) is ValueWatch:
                 raise LookupError("it has another type")
             watch.dirty = True
             watch.load(node["in_place"], loader, path)
@@ -258,11 +270,11 @@ class Attributes:
         return loader.load(node, path)
 
 
-def _find_flags(changes: dict[Any, Node]) -> set[Any]:
+def _find_flags(changes: dict[Any, ValueNode]) -> set[Any]:
     return {key for key, node in changes.items() if node.get("value") is True}
 
 
-def _find_guards(changes: dict[Any, Node], now: dict[Any, Any]) -> dict[Any, Any]:
+def _find_guards(changes: dict[Any, ValueNode], now: dict[Any, Any]) -> dict[Any, Any]:
     """Return the flags that could claim that a file or a tracker is set up when it is not, each with that attribute."""
     flags = _find_flags(changes)
     missing = [key for key, node in changes.items() if "lost" in node and now.get(key) is None]
@@ -272,30 +284,30 @@ def _find_guards(changes: dict[Any, Node], now: dict[Any, Any]) -> dict[Any, Any
 def _holders(name: str, owner: Any) -> Iterator[tuple[str, Any, frozenset[str]]]:
     """Yield the owner or its modules with their names, and with the attributes that a library for sharding puts there."""
     if is_module(owner):
-        from keepstep.frameworks.pytorch.state.flat_params import users_modules  # it imports torch
+        from keepstep.frameworks.pytorch.state.flat_params import iter_user_modules  # it imports torch
 
-        yield from users_modules(name, owner)
+        yield from iter_user_modules(name, owner)
     elif package_of(type(owner)) not in (*TRAINERS, "keepstep"):
         yield name, owner, frozenset()
 
 
-def _held_values(path: str, parent: Fields) -> Iterator[tuple[str, Any]]:
+def _held_values(path: str, parent: FieldsWatch) -> Iterator[tuple[str, Any]]:
     for key, watch in parent.watches.items():
         yield f"{path}.{key}", watch.value
-        if isinstance(watch, Fields):
+        if isinstance(watch, FieldsWatch):
             yield from _held_values(f"{path}.{key}", watch)
 
 
-def _skipped(owner: Any) -> frozenset[str]:
+def _skipped_attributes(owner: Any) -> frozenset[str]:
     """Return the attributes that the owner's library manages. Only Keras keeps the state of its callbacks in plain attributes."""
     if any(package_of(base) in KERAS for base in type(owner).__mro__):
         return _SET_BY_KERAS
-    return assigned_by(TRAINERS, owner) - {"_hparams"} | {"_last_val_time"}  # Lightning's loops set the last one
+    return find_library_attributes(TRAINERS, owner) - {"_hparams"} | {"_last_val_time"}  # Lightning's loops set the last one
 
 
 def _keras_paths(owner: Any) -> frozenset[str]:
     """Return the attributes that may tell one of Keras's callbacks where to write or delete. Of its strings, it changes only ``mode``."""
-    names = assigned_by(KERAS, owner) - {"mode"}
+    names = find_library_attributes(KERAS, owner) - {"mode"}
     return frozenset(name for name in names if isinstance(vars(owner).get(name), str | os.PathLike))
 
 
@@ -305,7 +317,7 @@ def _trainer_constants(owner: Any) -> frozenset[str]:
     return frozenset(name for base in bases for name, value in vars(base).items() if isinstance(value, str))
 
 
-def _constant_files(owner: Fields) -> Iterator[str]:
+def _constant_files(owner: FieldsWatch) -> Iterator[str]:
     """Yield the names of model files in the attributes and in the code of an owner, as in ``torch.save(state, "best.pt")``."""
     own = (base for base in type(owner.value).__mro__ if package_of(base) not in (*TRAINERS, *KERAS, "torch"))
     constants = (value for base in own for each in vars(base).values() if inspect.isfunction(each) for value in each.__code__.co_consts)
@@ -314,7 +326,7 @@ def _constant_files(owner: Fields) -> Iterator[str]:
             yield str(value)
 
 
-def _only_tools(value: Any) -> bool:
+def _has_only_tools(value: Any) -> bool:
     if isinstance(value, dict | list | tuple):
         items = value.values() if isinstance(value, dict) else value
         return bool(items) and all(item is None or is_tool(item) for item in items)

@@ -12,7 +12,7 @@ _HOLDS_TRAINER = "holds_trainer"  # name of the attached state
 _added: WeakSet[Any] = WeakSet()
 
 
-def is_added(callback: Any) -> bool:
+def is_added_callback(callback: Any) -> bool:
     """Return whether KeepStep has added this callback, and not the script."""
     return callback in _added
 
@@ -60,7 +60,7 @@ def has_script_restored() -> bool:
     return run is not None and run._session.stage.restored and is_left_to_script()
 
 
-def with_one(kind: type, callbacks: list[Any]) -> list[Any]:
+def ensure_one_callback(kind: type, callbacks: list[Any]) -> list[Any]:
     """Return the callbacks with one of ``kind``. The script's own wins, also if it comes after an earlier training."""
     kept = [callback for callback in callbacks if type(callback) is not kind or callback not in _added]
     if not any(isinstance(callback, kind) for callback in kept):

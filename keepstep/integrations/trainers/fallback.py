@@ -15,29 +15,29 @@ from typing import TYPE_CHECKING
 
 from keepstep.integrations.trainers.support import next_training_key
 from keepstep.patches.patch import PatchMismatch
-from keepstep.protocol.node_files import write_whole
+from keepstep.protocol.node_files import write_atomically
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.concurrent_trainings import find_records
+from keepstep.rank.concurrent_trainings import find_records_folder
 from keepstep.rank.stages.caller import find_caller
 from keepstep.rank.stages.sequence import BY_ORDER, TooManyTrainings
 from keepstep.rank.step_down import open_stages, step_down
 from keepstep.reasons import EventReason
 from keepstep.snapshot.writing.admission import NoRoomForSnapshots
-from keepstep.state.stage_hyperparameters import Hyperparameters
+from keepstep.state.stage_hyperparameters import HyperparameterHashes
 from keepstep.state.stage_keys import StageKey
 from keepstep.state.tree import CAPTURE_ERRORS, StateError
 
 if TYPE_CHECKING:
-    from keepstep.rank.session import Session
+    from keepstep.rank.session import RankSession
 
 _ENDED = "The snapshots of this training end at its step {step}. A failure repeats all later steps, unless it has its own checkpoints. {}"
 _resumed_places: set[str] = set()  # in the script
 
 
 @dataclass
-class Abandonment:
+class StepDownRecord:
     """Why a training has given up its snapshots."""
 
     reason: str
@@ -45,21 +45,21 @@ class Abandonment:
     saved_stage: list[str] | None  # the fields of its StageKey, if it has a snapshot
 
 
-class StepDown:
+class StepDownHandler:
     """For one call of ``fit`` or ``train``. ``key`` names it across restarts."""
 
-    def __init__(self, hyperparameters: Hyperparameters | None = None) -> None:
-        self.hyperparameters = given = hyperparameters or Hyperparameters()
+    def __init__(self, hyperparameters: HyperparameterHashes | None = None) -> None:
+        self.hyperparameters = given = hyperparameters or HyperparameterHashes()
         must_match = given.must_match(read_environment().place.world_size)
         self.key = next_training_key(given.hashes if must_match else "")
         warn_if_place_resumed()
         self.has_abandoned = False
-        folder = find_records()
+        folder = find_records_folder()
         self._file = folder and folder / blake2b(self.key.encode(), digest_size=8).hexdigest()
         self._start = [os.environ.get(f"KEEPSTEP_{name}") for name in ("ATTEMPT", "GENERATION")]
 
     @contextmanager
-    def guard(self, session: Session, fall_back: Callable[[str, str], None]) -> Iterator[None]:
+    def guard(self, session: RankSession, fall_back: Callable[[str, str], None]) -> Iterator[None]:
         """Surround a restore or a step. If that cannot save the state, end the stage, and call ``fall_back`` with reason and remedy."""
         session.snapshots.is_guarded = True
         try:
@@ -69,33 +69,33 @@ class StepDown:
                 raise
             fall_back(*self._abandon(session, error))
 
-    def _abandon(self, session: Session, error: Exception) -> tuple[str, str]:
+    def _abandon(self, session: RankSession, error: Exception) -> tuple[str, str]:
         cause = str(error).partition("\n")[0] if isinstance(error, StateError | PatchMismatch) else repr(error)
         reason, remedy = f"KeepStep cannot save the trainer's state ({cause})", _suggest_remedy(error)
         saved_steps = session.abandon_stage()
         self.has_abandoned = True
         if saved_steps:
             session.warn(EventReason.SNAPSHOTS_DEGRADED, self.key, _ENDED.format(f"{reason}. {remedy}", step=saved_steps))
-        self._record(Abandonment(reason, remedy, list(astuple(session.stages.caller.key)) if saved_steps else None))
+        self._record(StepDownRecord(reason, remedy, list(astuple(session.stages.caller.key)) if saved_steps else None))
         return reason, remedy
 
-    def _record(self, abandonment: Abandonment) -> None:
+    def _record(self, abandonment: StepDownRecord) -> None:
         if self._file:
             draft = self._file.with_suffix(f".{os.environ.get('KEEPSTEP_RANK', 0)}")
             with suppress(OSError):  # a restart then tries snapshots again
                 draft.parent.mkdir(exist_ok=True)
                 text = json.dumps([self._start, asdict(abandonment)])
-                write_whole(self._file, text.encode(), draft=draft)
+                write_atomically(self._file, text.encode(), draft=draft)
 
-    def recall(self) -> Abandonment | None:
+    def recall(self) -> StepDownRecord | None:
         """Return what this training has recorded before the restart. Ranks on other nodes may not find it."""
         with suppress(OSError, ValueError, TypeError):
             if self._file:
                 start, fields = json.loads(self._file.read_text())
-                return None if start == self._start else Abandonment(**fields)
+                return None if start == self._start else StepDownRecord(**fields)
         return None
 
-    def repeat(self, earlier: Abandonment, has_checkpoint: bool) -> bool:
+    def repeat(self, earlier: StepDownRecord, has_checkpoint: bool) -> bool:
         """Return whether the training stays without snapshots. If so, no later stage gets its saved state."""
         if earlier.saved_stage:
             if not has_checkpoint:

@@ -12,12 +12,12 @@ from typing import Any
 
 from keepstep.integrations.trainers.auto_callback import find_script_run
 from keepstep.protocol.rank_config import read_environment
-from keepstep.state.stage_hyperparameters import Hyperparameters
+from keepstep.state.stage_hyperparameters import HyperparameterHashes
 
 _DEPTH = 4  # of nested settings
 
 
-def describe_transformers(trainer: Any, has_callback: bool) -> Hyperparameters:
+def describe_transformers(trainer: Any, has_callback: bool) -> HyperparameterHashes:
     args = trainer.args
     return _describe_module(trainer.model, has_callback).add(
         optimizer=lambda: (args.learning_rate, args.weight_decay, args.max_grad_norm, str(args.optim), str(args.lr_scheduler_type)),
@@ -26,11 +26,11 @@ def describe_transformers(trainer: Any, has_callback: bool) -> Hyperparameters:
     )
 
 
-def describe_lightning(module: Any, has_callback: bool) -> Hyperparameters:
+def describe_lightning(module: Any, has_callback: bool) -> HyperparameterHashes:
     return _describe_module(module, has_callback).add(hparams=lambda: _pick_floats(module.hparams))
 
 
-def add_lightning_setup(known: Hyperparameters, trainer: Any) -> Hyperparameters:
+def add_lightning_setup(known: HyperparameterHashes, trainer: Any) -> HyperparameterHashes:
     """Add what Lightning creates only inside ``fit``."""
     return known.add(
         shapes_after_setup=lambda: _list_shapes(trainer.lightning_module),
@@ -39,8 +39,8 @@ def add_lightning_setup(known: Hyperparameters, trainer: Any) -> Hyperparameters
     )
 
 
-def describe_keras(model: Any, batch_size: int | None) -> Hyperparameters:
-    return Hyperparameters(is_automatic=find_script_run() is None).add(
+def describe_keras(model: Any, batch_size: int | None) -> HyperparameterHashes:
+    return HyperparameterHashes(is_automatic=find_script_run() is None).add(
         layers=lambda: list(_describe_keras_layers(model)),
         shapes=lambda: model.built and sorted(tuple(weight.shape) for layer in model.layers for weight in layer.weights),
         optimizer=lambda: _describe_keras_optimizer(model.optimizer),
@@ -54,9 +54,9 @@ def _describe_keras_optimizer(optimizer: Any) -> object:
     return type(optimizer).__name__, _pick_floats(optimizer.get_config())
 
 
-def _describe_module(model: Any, has_callback: bool) -> Hyperparameters:
+def _describe_module(model: Any, has_callback: bool) -> HyperparameterHashes:
     is_asked = has_callback or find_script_run() is not None or read_environment().framework in ("transformers", "lightning")
-    return Hyperparameters(is_automatic=not is_asked).add(
+    return HyperparameterHashes(is_automatic=not is_asked).add(
         layers=lambda: sorted(map(_describe_layer, model.modules())),  # a script may build them from a set
         shapes=lambda: _list_shapes(model),
     )

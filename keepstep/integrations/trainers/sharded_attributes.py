@@ -10,38 +10,38 @@ from typing import Any
 import torch
 from torch.distributed.fsdp import FullyShardedDataParallel
 
-from keepstep.frameworks.attributes.values import Loader, Saver
-from keepstep.frameworks.attributes.watches import SAMPLED_IN_TENSOR, Fields, Opaque, Watch, Watcher, sample_of
-from keepstep.frameworks.pytorch.state.flat_params import FlatModule, FlatShard, is_flattened, users_modules
+from keepstep.frameworks.attributes.values import ValueLoader, ValueSaver
+from keepstep.frameworks.attributes.watches import SAMPLED_IN_TENSOR, FieldsWatch, OpaqueWatch, ValueWatch, WatchFactory, make_sample_index
+from keepstep.frameworks.pytorch.state.flat_params import FlatModule, FlatShard, is_flattened, iter_user_modules
 from keepstep.frameworks.pytorch.state.modules import module_state
 from keepstep.frameworks.pytorch.state.unsharded import reshard_at_each_step
-from keepstep.frameworks.pytorch.wrappers import is_engine, unwrap
-from keepstep.state.elastic import same
-from keepstep.state.in_place import write
+from keepstep.frameworks.pytorch.wrappers import is_engine, unwrap_module
+from keepstep.state.elastic import trees_equal
+from keepstep.state.in_place import write_in_place
 from keepstep.state.tree import StateError
 
 SHARDS = "shards()"  # key beside the modules
 
 
-def watch_sharded(model: Any, watcher: Watcher, depth: int) -> Watch:
+def watch_sharded(model: Any, watcher: WatchFactory, depth: int) -> ValueWatch:
     """An engine that trains cannot be saved in this way, because its optimizer has the real weights."""
-    if watcher.known.reference(unwrap(model)):
-        return Watch(model)
+    if watcher.known.reference(unwrap_module(model)):
+        return ValueWatch(model)
     try:
-        return Opaque(model) if is_engine(model) and model.basic_optimizer is not None else _Model(model, watcher, depth)
+        return OpaqueWatch(model) if is_engine(model) and model.basic_optimizer is not None else _ShardedModelWatch(model, watcher, depth)
     except StateError:
-        return Opaque(model)
+        return OpaqueWatch(model)
 
 
-class _Model(Fields):
+class _ShardedModelWatch(FieldsWatch):
     """Its fields are its shards, and all of its modules by name."""
 
-    def __init__(self, value: Any, watcher: Watcher, depth: int) -> None:
-        Watch.__init__(self, value)
-        self.watches = {SHARDS: _Shards(unwrap(value))}
-        modules = list(users_modules("module", unwrap(value)))
+    def __init__(self, value: Any, watcher: WatchFactory, depth: int) -> None:
+        ValueWatch.__init__(self, value)
+        self.watches = {SHARDS: _ShardsWatch(unwrap_module(value))}
+        modules = list(iter_user_modules("module", unwrap_module(value)))
         watcher.watched.update(id(module) for _, module, _ in modules)
-        self.watches |= {key: Fields(module, watcher, depth, weights=False, skipped=managed) for key, module, managed in modules}
+        self.watches |= {key: FieldsWatch(module, watcher, depth, weights=False, skipped=managed) for key, module, managed in modules}
 
     def fields(self) -> dict[Any, Any]:
         return {key: watch.value for key, watch in self.watches.items()}
@@ -50,7 +50,7 @@ class _Model(Fields):
         return key in self.watches
 
 
-class _Shards(Watch):
+class _ShardsWatch(ValueWatch):
     """This rank's pieces of the weights. All are saved once a sample of any has changed."""
 
     def __init__(self, value: Any) -> None:
@@ -73,18 +73,18 @@ class _Shards(Watch):
 
     def _samples(self) -> list[torch.Tensor]:
         plain = (piece for piece in self._pieces().values() if type(piece) is torch.Tensor and piece.layout == torch.strided)
-        return [piece[sample_of(piece.shape, SAMPLED_IN_TENSOR)] for piece in plain]
+        return [piece[make_sample_index(piece.shape, SAMPLED_IN_TENSOR)] for piece in plain]
 
     def changed(self) -> bool:
         pairs = ((now, before.to(now)) for now, before in zip(self._samples(), self._initial, strict=True))  # FSDP casts buffers
-        return not all(now.equal(before) or same(now.cpu(), before.cpu()) for now, before in pairs)  # NaN
+        return not all(now.equal(before) or trees_equal(now.cpu(), before.cpu()) for now, before in pairs)  # NaN
 
-    def save(self, saver: Saver, path: str) -> Any:
+    def save(self, saver: ValueSaver, path: str) -> Any:
         return self._pieces()
 
-    def load(self, saved: Any, loader: Loader, path: str) -> None:
+    def load(self, saved: Any, loader: ValueLoader, path: str) -> None:
         if self._flat:
             self._flat.drop_gathered()
         for key, piece in self._pieces().items():
-            if not write(piece, saved[key].to(piece.dtype)):
+            if not write_in_place(piece, saved[key].to(piece.dtype)):
                 raise ValueError(f"{key} had another shape or sharding")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from keepstep.patches.patch import Patch
+from keepstep.patches.patch import LibraryPatch
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.stages.caller import find_caller
 from keepstep.state.tree import StateError
@@ -23,7 +23,7 @@ def next_training_key(hyperparameters: str) -> str:
     return f"{place}/{_trainings[place]}"
 
 
-def in_job() -> bool:
+def is_in_job() -> bool:
     return read_environment().shm is not None
 
 
@@ -49,5 +49,5 @@ class TrainerPatches(ExitStack):
         remove_patches(trainer)
         trainer.keepstep_patches = self
 
-    def wrap(self, patch: Patch, owner: Any, /, **wrappers: Callable[..., Any]) -> None:
+    def wrap(self, patch: LibraryPatch, owner: Any, /, **wrappers: Callable[..., Any]) -> None:
         self.enter_context(patch.wrap(owner, **wrappers))

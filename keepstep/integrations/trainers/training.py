@@ -17,16 +17,16 @@ from typing import Any
 import torch
 
 from keepstep.frameworks.pytorch.adapter import check_torch
-from keepstep.frameworks.pytorch.loaders.replay import DataPosition, warn_lost
-from keepstep.frameworks.pytorch.wrappers import ddp_modules
-from keepstep.integrations.trainers.attribute_tracking import Attributes, by_class
-from keepstep.integrations.trainers.fallback import StepDown
+from keepstep.frameworks.pytorch.loaders.replay import DataPosition, warn_state_lost
+from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
+from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
+from keepstep.integrations.trainers.fallback import StepDownHandler
 from keepstep.integrations.trainers.support import Unsupported
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.claim import RIVAL, find_other_launcher
 from keepstep.rank.concurrent_trainings import claim_for_trainer
 from keepstep.run import current_or_start
-from keepstep.state.stage_hyperparameters import Hyperparameters
+from keepstep.state.stage_hyperparameters import HyperparameterHashes
 from keepstep.state.tree import StateError
 
 MAX_SCORES, MAX_NAME_BYTES = 20, 64  # so that they fit on the status page
@@ -37,12 +37,12 @@ _WRONGLY_SKIPPED = (
 _skipped: list[object] = []  # the checkpoint that the next restore must replace
 
 
-def expect_training(hyperparameters: Hyperparameters) -> None:
+def expect_training(hyperparameters: HyperparameterHashes) -> None:
     """Describe the training that is about to begin, so that it finds its own state."""
     current_or_start("pytorch")._session.stages.upcoming = hyperparameters
 
 
-def has_saved_state(hyperparameters: Hyperparameters) -> bool:
+def has_saved_state(hyperparameters: HyperparameterHashes) -> bool:
     """Return whether KeepStep has a state for the training that is about to begin."""
     if read_environment().restore is None:
         return False
@@ -52,7 +52,7 @@ def has_saved_state(hyperparameters: Hyperparameters) -> bool:
     return run._session.stage.steps > 0
 
 
-def replaces_checkpoint(checkpoint: object, hyperparameters: Hyperparameters) -> bool:
+def replaces_checkpoint(checkpoint: object, hyperparameters: HyperparameterHashes) -> bool:
     """Return ``has_saved_state``. If so, the trainer must skip its own checkpoint."""
     _skipped[:] = [checkpoint] if has_saved_state(hyperparameters) else []
     if _skipped and read_environment().place.rank == 0:
@@ -74,7 +74,7 @@ def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) 
         raise Unsupported(RIVAL.reason, RIVAL.remedy)
 
 
-class Modes:
+class ModuleModes:
     """A part that saves which modules have switched between train and eval mode. Lightning keeps such a switch for all later epochs."""
 
     def __init__(self, model: torch.nn.Module) -> None:
@@ -88,10 +88,10 @@ class Modes:
             module.training = state.get(name, mode)
 
 
-class Training:
+class TrainerStage:
     """One call of ``fit`` or ``train``: a stage. Set ``updated`` after each update, and add the losses of its batches to ``losses``."""
 
-    def __init__(self, world_size: int, remedy: str, unsupported: Mapping[str, Any], step_down: StepDown | None) -> None:
+    def __init__(self, world_size: int, remedy: str, unsupported: Mapping[str, Any], step_down: StepDownHandler | None) -> None:
         """Join the job. Raises Unsupported before it has changed anything: see ``check_support``.
 
         ``step_down`` is None if the script has named parts, because the fallback would lose them."""
@@ -107,8 +107,8 @@ class Training:
         self.updated = False
         self._ddp: Any = SimpleNamespace(require_forward_param_sync=True)
         self._syncs_buffers = True
-        self.attributes: Attributes | None = None
-        self._first_validation: tuple[Attributes, Any] | None = None  # and the attributes that it changed
+        self.attributes: AttributeTracker | None = None
+        self._first_validation: tuple[AttributeTracker, Any] | None = None  # and the attributes that it changed
 
     def owners(self) -> list[Any]:
         """Return the objects whose plain attributes are saved."""
@@ -125,14 +125,14 @@ class Training:
         """Call the validation that precedes training, except after a restart: a callback would take the untrained model for the best."""
         if self.run._session.stage.steps:
             return None
-        attributes = Attributes(by_class(self.owners()), {}, lambda *_: None)
+        attributes = AttributeTracker(name_by_class(self.owners()), {}, lambda *_: None)
         result = method(*args, **options)
         self._first_validation = attributes, attributes.state_dict()
         return result
 
     def track_attributes(self, parts: Mapping[str, Any]) -> None:
         """Save the attributes that change from now on. Call it after the hooks for the start of training, and before ``restore``."""
-        self.attributes = Attributes(by_class(self.owners()), parts, self.run._session.warn)
+        self.attributes = AttributeTracker(name_by_class(self.owners()), parts, self.run._session.warn)
         if self._first_validation:
             self.attributes.keep_changes(*self._first_validation)
         self._first_validation = None
@@ -149,9 +149,9 @@ class Training:
         if not self.run._session.stage.restored:
             return
         self.run._session.stage.saves_attributes_of(self.owners())
-        of_callback = [name for name, part in parts.items() if isinstance(part, Attributes | Modes)]
+        of_callback = [name for name, part in parts.items() if isinstance(part, AttributeTracker | ModuleModes)]
         self.run._session.stage.unsampled_parts = {"trainer", "data_position", *of_callback}
-        self._ddp = ddp_modules(parts).get("model", self._ddp)
+        self._ddp = find_ddp_modules(parts).get("model", self._ddp)
         if (saved := self.run._session.stage.attach("syncs_buffers", lambda: self._syncs_buffers)) is not None:
             self._ddp.require_forward_param_sync = self._syncs_buffers = saved
 
@@ -187,4 +187,4 @@ class Training:
             return method(*args, **options)
 
     def warn(self, lost: str, remedy: str) -> None:
-        warn_lost(self.run, lost, remedy)
+        warn_state_lost(self.run, lost, remedy)

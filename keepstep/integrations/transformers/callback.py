@@ -17,18 +17,18 @@ from transformers.trainer_callback import ExportableState
 
 from keepstep.common.progress import PROGRESS
 from keepstep.frameworks.pytorch.adapter import check_torch
-from keepstep.frameworks.pytorch.loaders.replay import private_worker_seeds
-from keepstep.frameworks.pytorch.wrappers import unwrap
+from keepstep.frameworks.pytorch.loaders.replay import isolate_worker_seeds
+from keepstep.frameworks.pytorch.wrappers import unwrap_module
 from keepstep.integrations.trainers.auto_callback import has_script_restored, is_left_to_script
 from keepstep.integrations.trainers.support import TrainerPatches, Unsupported
-from keepstep.integrations.trainers.training import Training, check_support, expect_training, has_saved_state, replaces_checkpoint
-from keepstep.integrations.transformers.fallback import UPGRADE, OwnCheckpoints
+from keepstep.integrations.trainers.training import TrainerStage, check_support, expect_training, has_saved_state, replaces_checkpoint
+from keepstep.integrations.transformers.fallback import UPGRADE, TrainerCheckpointFallback
 from keepstep.integrations.transformers.trainer_loop import LoopPosition, TrainerLoop
 from keepstep.patches.data import WORKER_SEEDS
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.transformers import FIRST_STEP, LOOP
 from keepstep.reasons import EventReason
-from keepstep.state.model_files import GONE, SOURCES, copy, copy_named_file, describe_loss
+from keepstep.state.model_files import GONE, SOURCES, copy_atomically, copy_named_file, describe_loss
 from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import StateError
 
@@ -54,7 +54,7 @@ class PartsCallback(TrainerCallback):  # type: ignore[misc]
     parts: dict[str, Any]
 
 
-def prepare_snapshots(trainer: Any, checkpoint: Any, fallback: OwnCheckpoints, call: ExitStack) -> Any:
+def prepare_snapshots(trainer: Any, checkpoint: Any, fallback: TrainerCheckpointFallback, call: ExitStack) -> Any:
     """Prepare a call of ``Trainer.train``, or give ``fallback`` the obstacle. Return the checkpoint that the Trainer should load."""
     patches = TrainerPatches(trainer)
     try:
@@ -74,7 +74,7 @@ def prepare_snapshots(trainer: Any, checkpoint: Any, fallback: OwnCheckpoints, c
             return control
         try:
             _check_trainer(trainer, trainer=trainer)
-            loop.listener = _Train(trainer, loop, fallback, patches, call)
+            loop.listener = _TransformersStage(trainer, loop, fallback, patches, call)
         except Unsupported as error:
             fallback.obstacle = error.reason, error.remedy
         return control
@@ -122,10 +122,12 @@ def _show_progress(notify: Any, /, *args: Any, **options: Any) -> Any:
     return notify(*args, **options)
 
 
-class _Train(Training):
+class _TransformersStage(TrainerStage):
     """Saves and restores the state of a trainer, as the listener of its loop."""
 
-    def __init__(self, trainer: Any, loop: TrainerLoop, fallback: OwnCheckpoints, patches: TrainerPatches, call: ExitStack) -> None:
+    def __init__(
+        self, trainer: Any, loop: TrainerLoop, fallback: TrainerCheckpointFallback, patches: TrainerPatches, call: ExitStack
+    ) -> None:
         self.trainer, self._loop, self._fallback, self._call = trainer, loop, fallback, call
         self._parts = callback.parts if (callback := _own_callback(trainer)) else {}
         super().__init__(trainer.args.world_size, "", {}, None if self._parts else fallback.step_down)
@@ -144,7 +146,7 @@ class _Train(Training):
         call.enter_context(LOOP.wrap(trainer.callback_handler, on_epoch_begin=self._track_from_first_epoch, on_substep_end=_show_progress))
 
     def owners(self) -> list[Any]:
-        return [unwrap(self.trainer.model), self.trainer, *self.trainer.callback_handler.callbacks]
+        return [unwrap_module(self.trainer.model), self.trainer, *self.trainer.callback_handler.callbacks]
 
     def _found(self) -> dict[str, Any]:
         trainer = self.trainer
@@ -171,7 +173,7 @@ class _Train(Training):
         trainer = self.trainer
         self._fallback.obstacle = None
         self.data.taken = self._loop.position.batches
-        self._call.enter_context(private_worker_seeds())
+        self._call.enter_context(isolate_worker_seeds())
         self.restore(self._save, self._load, **self._found(), **self._parts)
         self._loop.position.batches = self._loop.position.batches or self.data.taken  # release 0.2 saved only that count
         if not self._resumed and self.run.job_steps and trainer.args.load_best_model_at_end:
@@ -284,7 +286,7 @@ class _Train(Training):
         args, state = self.trainer.args, self.trainer.state
         if SOURCES.is_foreign:  # the trainer loads this folder at the end
             state.best_model_checkpoint = os.path.join(args.output_dir, f"checkpoint-{state.best_global_step}")
-        aside = _aside(output_dir, best, state.best_metric)
+        aside = _best_copy_path(output_dir, best, state.best_metric)
         if SOURCES.allows(aside) and os.path.isdir(aside):
             best, self._shares_folder = aside, True
         if os.path.dirname(best) == output_dir and (self._shares_folder or not SOURCES.is_foreign):
@@ -312,7 +314,7 @@ def _pick_fields(saved: dict[str, Any], names: Collection[str]) -> dict[str, Any
     return {name: value for name, value in saved.items() if name in names}
 
 
-def _aside(output_dir: str, best: str, score: float) -> str:
+def _best_copy_path(output_dir: str, best: str, score: float) -> str:
     return os.path.join(output_dir, f".{os.path.basename(best)}-{score}")
 
 
@@ -324,7 +326,9 @@ def _set_aside_best(output_dir: str) -> None:
     except ValueError:  # a kill interrupted the write
         return
     if best := state.get("best_model_checkpoint"):
-        copy(os.path.join(output_dir, os.path.basename(best)), _aside(output_dir, best, state["best_metric"]), replace=False)
+        copy_atomically(
+            os.path.join(output_dir, os.path.basename(best)), _best_copy_path(output_dir, best, state["best_metric"]), replace=False
+        )
 
 
 def _holds_best(state: Any) -> bool:

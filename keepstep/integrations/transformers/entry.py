@@ -12,11 +12,11 @@ from keepstep.common.user_code import note_trainer_caller
 from keepstep.integrations.trainers.auto_callback import find_script_run, has_script_restored, step_aside_in_thread
 from keepstep.integrations.trainers.hyperparameters import describe_transformers
 from keepstep.integrations.trainers.support import remove_patches
-from keepstep.integrations.transformers.fallback import UPGRADE, OwnCheckpoints, accept_own_output
+from keepstep.integrations.transformers.fallback import UPGRADE, TrainerCheckpointFallback, accept_own_output
 from keepstep.patches.transformers import ENTRY, OUTPUT_DIR
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.rank.step_down import leave_trainer, step_down
-from keepstep.state.arrays import is_a
+from keepstep.state.arrays import isinstance_by_name
 
 _OWN_TRAIN = ProtectionReport(
     ProtectionLevel.NONE,
@@ -28,7 +28,7 @@ _training: list[Any] = []  # the trainer that is inside ``train``
 
 
 @cache
-def install(module: Any) -> None:
+def hook_trainer(module: Any) -> None:
     """Hook the module ``transformers.trainer``."""
     ENTRY.check(module=module)
     ENTRY.wrap(module.Trainer, train=_train)
@@ -37,7 +37,7 @@ def install(module: Any) -> None:
 
 
 def _train(train: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **options: Any) -> Any:
-    is_asked = any(is_a(callback, "keepstep.transformers.KeepStep") for callback in trainer.callback_handler.callbacks)
+    is_asked = any(isinstance_by_name(callback, "keepstep.transformers.KeepStep") for callback in trainer.callback_handler.callbacks)
     if not is_asked and step_aside_in_thread():
         return train(trainer, resume_from_checkpoint, *args, **options)
     with ExitStack() as call:
@@ -61,7 +61,7 @@ def _is_new_training() -> bool:
 
 def _protect(trainer: Any, checkpoint: Any, call: ExitStack, is_asked: bool) -> Any:
     """Prepare snapshots and their fallback. Return the checkpoint that the Trainer should load."""
-    fallback = OwnCheckpoints(trainer, call, describe_transformers(trainer, is_asked))
+    fallback = TrainerCheckpointFallback(trainer, call, describe_transformers(trainer, is_asked))
     call.enter_context(ENTRY.wrap(trainer.callback_handler, call_event=partial(_fall_back_at_step, fallback)))
     try:
         from keepstep.integrations.transformers.callback import prepare_snapshots
@@ -71,7 +71,7 @@ def _protect(trainer: Any, checkpoint: Any, call: ExitStack, is_asked: bool) -> 
     return prepare_snapshots(trainer, checkpoint, fallback, call)
 
 
-def _fall_back_at_step(fallback: OwnCheckpoints, notify: Any, event: str, /, *args: Any, **options: Any) -> Any:
+def _fall_back_at_step(fallback: TrainerCheckpointFallback, notify: Any, event: str, /, *args: Any, **options: Any) -> Any:
     """Step down if a step begins without snapshots. Only now can we tell what a subclass or a callback does."""
     control = notify(event, *args, **options)
     if fallback.obstacle and event in _EVENTS_OF_STEPS:

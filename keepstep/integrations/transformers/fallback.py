@@ -21,12 +21,12 @@ import torch.distributed as dist
 
 from keepstep.common import file_formats
 from keepstep.integrations.trackers.identity import is_restart
-from keepstep.integrations.trainers.fallback import StepDown, note_own_resume
+from keepstep.integrations.trainers.fallback import StepDownHandler, note_own_resume
 from keepstep.integrations.trainers.support import Unsupported
 from keepstep.patches.transformers import OWN_CHECKPOINTS
-from keepstep.protocol.node_files import write_whole
+from keepstep.protocol.node_files import write_atomically
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.state.stage_hyperparameters import Hyperparameters
+from keepstep.state.stage_hyperparameters import HyperparameterHashes
 from keepstep.state.stage_keys import stable_words
 
 _STATE_FILE = "trainer_state.json"  # the first rank writes it last
@@ -36,10 +36,10 @@ _LAST_PRIORITY = 1000  # among the ways in which torch.load finds a device
 UPGRADE = "Use transformers 4.51 or newer with torch 2.6 or newer, and the newest KeepStep"
 
 
-class OwnCheckpoints:
+class TrainerCheckpointFallback:
     """The fallback for one call of ``Trainer.train``. ``call`` is closed when that returns."""
 
-    def __init__(self, trainer: Any, call: ExitStack, hyperparameters: Hyperparameters) -> None:
+    def __init__(self, trainer: Any, call: ExitStack, hyperparameters: HyperparameterHashes) -> None:
         # Why there are no snapshots, and the remedy. None once there are, or once the job knows.
         self.obstacle: tuple[str, str] | None = (
             f"{type(trainer).__name__} has its own training loop, or does not read its batches from one DataLoader",
@@ -48,7 +48,7 @@ class OwnCheckpoints:
         self._trainer, self._call = trainer, call
         self._folder = Path(trainer.args.output_dir)
         self._is_search = getattr(trainer, "hp_search_backend", None) is not None
-        self.step_down = StepDown(hyperparameters)
+        self.step_down = StepDownHandler(hyperparameters)
         self._mark = _MARK + _digest(self.step_down.key)
         self._earlier = _EarlierFolders(self._mark, self._folder)
 
@@ -81,7 +81,7 @@ class OwnCheckpoints:
         """Return this training's newest checkpoint that is whole on all ranks."""
         args, folders = self._trainer.args, (*map(Path, self._earlier.paths), self._folder)
         own = [path for folder in folders for path in _checkpoints(folder) if (path / self._mark).exists()]
-        whole = {path.name: path for path in own if is_whole(path, args.process_index, args.world_size)}
+        whole = {path.name: path for path in own if is_complete_checkpoint(path, args.process_index, args.world_size)}
         names = set(whole).intersection(*_gather(list(whole), args.world_size))
         return whole[max(names, key=lambda name: int(name.removeprefix("checkpoint-")))] if names else None
 
@@ -143,7 +143,7 @@ class _EarlierFolders:
         draft = self._file.with_suffix(f".{os.environ.get('KEEPSTEP_RANK', 0)}")
         try:
             text = json.dumps([self._writer, [*self.paths, self._folder]])
-            write_whole(self._file, text.encode(), draft=draft)
+            write_atomically(self._file, text.encode(), draft=draft)
         except OSError as error:
             print(f"keepstep: A restart needs the same output_dir, because KeepStep cannot write {self._file}: {error}", flush=True)
 
@@ -184,7 +184,7 @@ def _accept_numbered_cpus() -> None:
     torch.serialization.register_package(_LAST_PRIORITY, lambda _: None, lambda data, device: data if device.startswith("cpu:") else None)
 
 
-def is_whole(folder: Path, rank: int, ranks: int) -> bool:
+def is_complete_checkpoint(folder: Path, rank: int, ranks: int) -> bool:
     """Return whether the first rank and this one have finished a checkpoint, and no file in it is cut off."""
     random_state = folder / (f"rng_state_{rank}.pth" if ranks > 1 else "rng_state.pth")  # each rank writes it after its other files
     archives = [random_state, *folder.glob("optimizer.pt"), *folder.glob("scheduler.pt"), *folder.glob("pytorch_model*.bin")]
@@ -197,7 +197,7 @@ def is_whole(folder: Path, rank: int, ranks: int) -> bool:
 
 def _has_all_tensors(path: Path) -> bool:
     with path.open("rb") as file:
-        return file_formats.is_whole(file, path.name) is not False
+        return file_formats.is_complete_file(file, path.name) is not False
 
 
 def accept_own_output(initialize: Any, args: Any, /, *more: Any, **options: Any) -> None:

@@ -14,7 +14,7 @@ from importlib.machinery import BuiltinImporter, FrozenImporter, PathFinder
 from types import ModuleType
 
 from keepstep.command.import_scan import IMPORTS, ImportScan
-from keepstep.command.program import Program
+from keepstep.command.program import PythonProgram
 from keepstep.frameworks.registry import FRAMEWORKS
 
 _ROWS = FRAMEWORKS.values()
@@ -29,24 +29,24 @@ READ_AT_IMPORT: dict[str, tuple[str, ...]] = {
 READ_LATER = {name for row in _ROWS for name in row.read_later}
 
 
-def cold_start_reason(program: Program, loaded: Mapping[str, ModuleType], environment: Mapping[str, str]) -> str | None:
+def cold_start_reason(program: PythonProgram, loaded: Mapping[str, ModuleType], environment: Mapping[str, str]) -> str | None:
     """Return what a fork would get wrong, as part of a sentence; None if nothing. ``loaded``: the launcher's ``sys.modules``."""
     unbuffered = getattr(sys.stdout, "write_through", False)
     flags = [flag for flag in program.flags if flag.strip("-u") or not unbuffered]
     if flags:
         return f"the command passes {' '.join(flags)} to Python"
-    folders = own_folders(program, environment)
-    return shadowed_module(folders, loaded) or _sets_too_late(program, folders, loaded, environment)
+    folders = program_folders(program, environment)
+    return find_shadowed_module(folders, loaded) or _sets_too_late(program, folders, loaded, environment)
 
 
-def own_folders(program: Program, environment: Mapping[str, str]) -> list[str]:
+def program_folders(program: PythonProgram, environment: Mapping[str, str]) -> list[str]:
     """Return the folders in which the program finds its own modules."""
     first = program.path0()
     given = environment.get("PYTHONPATH", "").split(os.pathsep)
     return [os.path.abspath(folder) for folder in ([first] if first is not None else []) + [one for one in given if one]]
 
 
-def shadowed_module(folders: list[str], loaded: Mapping[str, ModuleType]) -> str | None:
+def find_shadowed_module(folders: list[str], loaded: Mapping[str, ModuleType]) -> str | None:
     """Find a loaded module for which a new interpreter would import a different file."""
     for name, module in list(loaded.items()):
         spec = getattr(module, "__spec__", None)
@@ -60,7 +60,9 @@ def shadowed_module(folders: list[str], loaded: Mapping[str, ModuleType]) -> str
     return None
 
 
-def _sets_too_late(program: Program, folders: list[str], loaded: Mapping[str, ModuleType], environment: Mapping[str, str]) -> str | None:
+def _sets_too_late(
+    program: PythonProgram, folders: list[str], loaded: Mapping[str, ModuleType], environment: Mapping[str, str]
+) -> str | None:
     """Find a variable that the program sets before it imports the library that reads it."""
     imported: set[str] = set()
     for kind, name, value, file, line in ImportScan(folders).read_program(program):

@@ -14,9 +14,9 @@ from importlib import import_module
 from typing import Any
 
 from keepstep.accelerators.vendors import NO_GPUS
-from keepstep.command.translation import ACCELERATE, DEFAULT_CONFIG, BadCommand, Launch, parse_launch
-from keepstep.launcher.preload.side_effects import in_fork
-from keepstep.launcher.preload.started_device import started_device
+from keepstep.command.translation import ACCELERATE, DEFAULT_CONFIG, BadCommand, LaunchCommand, parse_launch
+from keepstep.launcher.preload.side_effects import call_in_fork
+from keepstep.launcher.preload.started_device import find_started_device
 from keepstep.patches.launch_tools import ACCELERATE_SETTINGS
 from keepstep.protocol.messages import LauncherConfig
 
@@ -35,7 +35,9 @@ def apply_launch(config: LauncherConfig) -> str | None:
         return f"KeepStep starts the ranks in place of deepspeed, and does not read {file}; move its variables to `env`, and remove it"
     if launch.tool != ACCELERATE:
         return None
-    found = _ask(launch, config) if started_device() else in_fork(lambda: _ask(launch, config), "accelerate crashed")  # it starts GPUs
+    found = (
+        _ask(launch, config) if find_started_device() else call_in_fork(lambda: _ask(launch, config), "accelerate crashed")
+    )  # it starts GPUs
     if isinstance(found, str):
         return found
     os.environ.update(found)
@@ -44,7 +46,7 @@ def apply_launch(config: LauncherConfig) -> str | None:
     return None
 
 
-def _ask(launch: Launch, config: LauncherConfig) -> dict[str, str] | str:
+def _ask(launch: LaunchCommand, config: LauncherConfig) -> dict[str, str] | str:
     """Return the variables, or what is wrong."""
     try:
         with contextlib.redirect_stderr(complaints := io.StringIO()):
@@ -59,7 +61,7 @@ def _ask(launch: Launch, config: LauncherConfig) -> dict[str, str] | str:
         return f"{ACCELERATE} failed with {type(error).__name__}: {str(error)[:500]}"
 
 
-def _variables(launch: Launch, config: LauncherConfig) -> dict[str, str]:
+def _variables(launch: LaunchCommand, config: LauncherConfig) -> dict[str, str]:
     tool: Any = import_module("accelerate.commands.launch")
     ACCELERATE_SETTINGS.check(launch=tool)
     args, found, before = tool.launch_command_parser().parse_args(launch.words), {}, dict(os.environ)

@@ -18,11 +18,11 @@ from itertools import chain, groupby
 from pathlib import Path
 
 from keepstep.command.import_scan import IMPORTS, ImportScan
-from keepstep.command.program import Program
+from keepstep.command.program import PythonProgram
 from keepstep.frameworks.registry import BASES
-from keepstep.launcher.preload.cold_start import READ_LATER, own_folders, shadowed_module
-from keepstep.launcher.preload.side_effects import in_fork, recording_reads
-from keepstep.launcher.preload.started_device import started_device
+from keepstep.launcher.preload.cold_start import READ_LATER, find_shadowed_module, program_folders
+from keepstep.launcher.preload.side_effects import call_in_fork, record_environment_reads
+from keepstep.launcher.preload.started_device import find_started_device
 
 # The libraries that we may preload, by their framework's module.
 KNOWN = {row.module: row.preloadable for row in BASES.values() if row.module and row.preloadable}
@@ -52,11 +52,13 @@ READS: dict[str, set[str]] = {}  # by preloaded name: the variables that its imp
 _SECRET = "{} reads the secret {} at import; if it holds no password, move it from `secrets` to `env`"
 
 
-class UnsafeImport(Exception):
+class UnsafeImportError(Exception):
     """This process has imported a library that its forks must not inherit."""
 
 
-def libraries_of(program: Program, loaded: Collection[str], environment: Mapping[str, str], implied: Sequence[str] = ()) -> list[str]:
+def find_libraries(
+    program: PythonProgram, loaded: Collection[str], environment: Mapping[str, str], implied: Sequence[str] = ()
+) -> list[str]:
     """Return the dotted names to preload, in the program's order.
 
     ``loaded``: names of the launcher's modules. ``implied``: modules that the program's libraries import later."""
@@ -64,7 +66,7 @@ def libraries_of(program: Program, loaded: Collection[str], environment: Mapping
         return []
     found: list[str] = []
     late: list[str] = []
-    folders = own_folders(program, environment)
+    folders = program_folders(program, environment)
     acts = list(ImportScan(folders).read_program(program))
     if not acts and (file := _installed_module(program, known)):  # the module itself must not run here, so we take what it imports
         found = [_library(program.argv[0])]
@@ -78,7 +80,7 @@ def libraries_of(program: Program, loaded: Collection[str], environment: Mapping
     return list(dict.fromkeys([*found, *late, *(implied if found or late else ())]))  # else we have not read the code that trains
 
 
-def _installed_module(program: Program, known: Collection[str]) -> Path | None:
+def _installed_module(program: PythonProgram, known: Collection[str]) -> Path | None:
     """Return the file that ``python -m`` runs, if it belongs to a known library."""
     package, *rest = program.argv[0].split(".")
     if program.kind != "module" or package not in known or not (spec := find_spec(package)):
@@ -91,28 +93,28 @@ def _library(name: str) -> str:
     return ".".join(name.split(".")[: 2 if name.startswith("keepstep.") else 1])
 
 
-def preload_libraries(program: Program, names: Sequence[str], secrets: Collection[str], careful: bool) -> dict[str, str]:
-    """Import the result of ``libraries_of``. Return those that are left to the ranks, each with the reason. Raises UnsafeImport.
+def preload_libraries(program: PythonProgram, names: Sequence[str], secrets: Collection[str], careful: bool) -> dict[str, str]:
+    """Import the result of ``find_libraries``. Return those that are left to the ranks, each with the reason. Raises UnsafeImport.
 
     ``secrets``: names of the job's secrets. ``careful``: try each library in a fork first."""
     left: dict[str, str] = {}
     sys.argv = list(program.argv)  # torchtitan, for one, takes its arguments at import
-    for library, group in chain(groupby(names, _library), groupby(_used_later(), _library)):
+    for library, group in chain(groupby(names, _library), groupby(_find_deferred_imports(), _library)):
         if library in left or find_spec(library) is None:  # the program may not need it
             continue
         os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # otherwise torch.cuda.is_available() breaks CUDA in forks
-        load = partial(_load, list(group), own_folders(program, os.environ), secrets)
-        if careful and (reason := in_fork(load, "it crashes or hangs in the launcher")):
+        load = partial(_load, list(group), program_folders(program, os.environ), secrets)
+        if careful and (reason := call_in_fork(load, "it crashes or hangs in the launcher")):
             left[library] = reason
         elif reason := load():
-            raise UnsafeImport(f"{library} cannot be preloaded: {reason}")
+            raise UnsafeImportError(f"{library} cannot be preloaded: {reason}")
     for module, name in GENERATORS.items():
         if isinstance(generator := getattr(sys.modules.get(module), name, None), random.Random):
             os.register_at_fork(after_in_child=generator.seed)
     return left
 
 
-def _used_later() -> Iterator[str]:
+def _find_deferred_imports() -> Iterator[str]:
     """Yield what the loaded libraries need when they are used. Each import may add to that."""
     for library, names in USED_LATER.items():
         if library in sys.modules:
@@ -127,20 +129,20 @@ def _load(names: list[str], folders: list[str], secrets: Collection[str]) -> str
     read: list[tuple[str, set[str]]] = []
     try:
         for name in (_library(names[0]), *names):
-            with recording_reads() as found:
+            with record_environment_reads() as found:
                 _import(name)
             read += found.items()
             READS.setdefault(name, set()).update(found)
     except (Exception, SystemExit) as error:  # a fork would inherit the half-imported library
         return f"it fails with {type(error).__name__} in the launcher"
-    if started := started_device() or (threading.active_count() > threads and "a thread"):
+    if started := find_started_device() or (threading.active_count() > threads and "a thread"):
         return f"it starts {started}, {NOT_INHERITED}"
     for variable, modules in read:
         if variable in secrets:
             return _SECRET.format(min(modules), variable)
         if variable.startswith(OF_RANKS) and variable not in os.environ and (readers := modules - RANK_READERS.keys()):
             return f"{min(readers)} reads {variable} at import, which only ranks have"
-    return missed_secret(secrets) or shadowed_module(folders, sys.modules)
+    return find_missed_secret(secrets) or find_shadowed_module(folders, sys.modules)
 
 
 def _import(name: str) -> None:
@@ -153,7 +155,7 @@ def _import(name: str) -> None:
             raise
 
 
-def missed_secret(names: Collection[str]) -> str | None:
+def find_missed_secret(names: Collection[str]) -> str | None:
     """Return which loaded module would have read one of these secrets, as part of a sentence."""
     loaded = {prefix: module for prefix, module in SECRET_READERS.items() if module in sys.modules}
     return next((_SECRET.format(module, name) for name in names for prefix, module in loaded.items() if name.startswith(prefix)), None)

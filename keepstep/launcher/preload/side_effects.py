@@ -24,11 +24,11 @@ _SCRIPT, _WHOLE_ARGV = f"{ARGV}[0]", f"{ARGV}[:]"
 
 
 def argv_variables(argv: list[str]) -> dict[str, str]:
-    """Return what an import can learn from ``sys.argv``, by the names that ``recording_reads`` uses."""
+    """Return what an import can learn from ``sys.argv``, by the names that ``record_environment_reads`` uses."""
     return {ARGV: repr(argv[1:]), _SCRIPT: repr(argv[:1]), _WHOLE_ARGV: repr(argv)} | {f"{word!r} in {ARGV}": "" for word in argv}
 
 
-def in_fork(function: Callable[[], T], crashed: str) -> T | str:
+def call_in_fork(function: Callable[[], T], crashed: str) -> T | str:
     """Call ``function`` in a fork and return its result, which must fit JSON. Return ``crashed`` if there is none."""
     with _open_memory_file() as file:  # unlike a pipe, it needs no wait for what the fork leaves running
         sys.stdout.flush()
@@ -50,7 +50,7 @@ def _open_memory_file() -> IO[str]:
 
 
 @contextlib.contextmanager
-def recording_reads() -> Iterator[dict[str, set[str]]]:
+def record_environment_reads() -> Iterator[dict[str, set[str]]]:
     """Yield the names that Python code looks up in ``os.environ``, each with the modules whose import does that.
 
     ARGV is among them if the code takes arguments from ``sys.argv``."""

@@ -14,14 +14,14 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from keepstep.accelerators.vendors import VENDORS, Vendor
-from keepstep.patches.patch import Patch
+from keepstep.accelerators.vendors import VENDORS, GpuVendor
+from keepstep.patches.patch import LibraryPatch
 from keepstep.patches.python import JAX_STARTED, TENSORFLOW_STARTED, TORCH_STARTED
 
 
-def started_device(vendors: Iterable[Vendor] = VENDORS) -> str | None:
+def find_started_device(vendors: Iterable[GpuVendor] = VENDORS) -> str | None:
     """Return what has started, as part of a sentence, such as "the GPU driver"; None if forks can use devices."""
-    if any(_holds(vendor.runtime_file) if vendor.runtime_file else _driver_answers(vendor) for vendor in vendors):
+    if any(_has_open_file(vendor.runtime_file) if vendor.runtime_file else _driver_answers(vendor) for vendor in vendors):
         return "the GPU driver"
     for name, (what, patch, has_started) in _FRAMEWORKS.items():
         with contextlib.suppress(AttributeError):  # a job's runtime may have any version of its framework
@@ -30,7 +30,7 @@ def started_device(vendors: Iterable[Vendor] = VENDORS) -> str | None:
     return None
 
 
-def _driver_answers(vendor: Vendor) -> bool:
+def _driver_answers(vendor: GpuVendor) -> bool:
     """The frameworks' own flags miss a lot. For example, ``torch.cuda.is_available()`` starts the driver, but not ``torch.cuda``."""
     library, _, function, _ = vendor.driver
     try:
@@ -40,7 +40,7 @@ def _driver_answers(vendor: Vendor) -> bool:
     return bool(query(ctypes.byref(ctypes.c_int())) == 0)
 
 
-def _holds(file: str) -> bool:
+def _has_open_file(file: str) -> bool:
     for descriptor in Path("/proc/self/fd").glob("*"):
         with contextlib.suppress(OSError):
             if os.readlink(descriptor) == file:
@@ -55,7 +55,7 @@ def _torch_has_started(torch: Any) -> bool:
 
 
 # By the module that has the state. JAX and TensorFlow count on CPUs too: a fork lacks their threads, and cannot join a group anymore.
-_FRAMEWORKS: dict[str, tuple[str, Patch, Callable[[Any], bool]]] = {
+_FRAMEWORKS: dict[str, tuple[str, LibraryPatch, Callable[[Any], bool]]] = {
     "torch": ("PyTorch's accelerator", TORCH_STARTED, _torch_has_started),
     "jax._src.xla_bridge": ("JAX's devices", JAX_STARTED, lambda bridge: bridge.backends_are_initialized()),
     "tensorflow.python.eager.context": (

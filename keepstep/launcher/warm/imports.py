@@ -17,16 +17,16 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from keepstep.command.import_scan import ImportScan, parse_acts
+from keepstep.command.import_scan import ImportScan, parse_import_actions
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.launcher.container import CONTAINER_VARIABLES
-from keepstep.launcher.launcher import find_cold_reason, load_libraries, preload, program_of, wanted_libraries
-from keepstep.launcher.preload.cold_start import own_folders
+from keepstep.launcher.launcher import find_cold_reason, find_job_libraries, load_libraries, parse_job_program, preload_framework
+from keepstep.launcher.preload.cold_start import program_folders
 from keepstep.launcher.preload.launch_settings import apply_launch
 from keepstep.launcher.preload.libraries import KNOWN, NOT_INHERITED, READS
-from keepstep.launcher.preload.side_effects import argv_variables, recording_reads
+from keepstep.launcher.preload.side_effects import argv_variables, record_environment_reads
 from keepstep.launcher.warm.folders import RememberedPaths, describe_current_folder, describe_relative_paths, is_below, list_packages
-from keepstep.launcher.warm.rules import MAY_DIFFER, THREADS, differences, passed_as_arguments, refusal
+from keepstep.launcher.warm.rules import MAY_DIFFER, THREADS, find_argument_variables, find_differing_variables, find_refusal_reason
 from keepstep.protocol.messages import LauncherConfig, Ready
 
 # /proc/<pid>/environ shows the memory that held the environment at the last exec. This variable reserves room there for a job's marks.
@@ -41,12 +41,12 @@ THREAD_SETTERS = {
 }
 
 
-class Refused(Exception):
+class ForkRefusedError(Exception):
     """A fork would differ from a launcher that has imported for this job. The message says why, and never shows a value."""
 
 
 @dataclass(frozen=True)
-class JobInputs:
+class ImportInputs:
     """What the import of a job's libraries depends on. ``secrets``: only their names."""
 
     libraries: list[str]
@@ -70,12 +70,12 @@ class WarmImports:
         self._path = [folder for folder in sys.path if not is_below(folder, os.getcwd())]
         self._packages = list_packages(self._path)
         self._files: dict[str, tuple[int, int, int] | None] = {}
-        with _recording_exports() as self._exports, recording_reads() as read:
-            if (problem := preload(framework)) is not None:
+        with _recording_exports() as self._exports, record_environment_reads() as read:
+            if (problem := preload_framework(framework)) is not None:
                 raise ImportError(problem)
         self.read = set(read)
         self._frameworks = KNOWN.keys() & sys.modules.keys()  # a library may bring another one
-        self.first_job: JobInputs | None = None
+        self.first_job: ImportInputs | None = None
         self.ready: Ready | None = None
 
     def add_libraries(self, env: Mapping[str, str], config: LauncherConfig, careful: bool) -> None:
@@ -88,18 +88,18 @@ class WarmImports:
         with _recording_exports() as self._library_exports:
             self.ready = load_libraries(config, careful)
         if self.ready.cold != find_cold_reason(config):
-            raise Refused(self.ready.cold)
+            raise ForkRefusedError(self.ready.cold)
         self._made_folders = list(filter(os.path.isdir, missing))  # such as a relative TRITON_CACHE_DIR
         self.read = self.read.union(*READS.values())
-        parse_acts.cache_clear()
+        parse_import_actions.cache_clear()
 
-    def _read_inputs(self, config: LauncherConfig) -> JobInputs:
+    def _read_inputs(self, config: LauncherConfig) -> ImportInputs:
         if problem := apply_launch(config):
-            raise Refused(problem)
-        program, libraries = program_of(config), wanted_libraries(config, self._frameworks)
+            raise ForkRefusedError(problem)
+        program, libraries = parse_job_program(config), find_job_libraries(config, self._frameworks)
         arguments = argv_variables(program.argv if program and libraries else [])
         folder, relative_paths = describe_current_folder(), describe_relative_paths(os.environ)
-        return JobInputs(libraries, dict(os.environ), arguments, set(config.secrets), folder, relative_paths, config.command)
+        return ImportInputs(libraries, dict(os.environ), arguments, set(config.secrets), folder, relative_paths, config.command)
 
     def seal(self, tmp: str) -> None:
         """Record the files and paths that the imports depend on."""
@@ -128,30 +128,30 @@ class WarmImports:
         """In a fork, continue as if this job had done the imports. Raises Refused and OSError."""
         self.enter(env, config.cwd)
         if self.first_job is None or self.ready is None:
-            if reason := refusal(env, self._environment, self.read):
-                raise Refused(reason)
+            if reason := find_refusal_reason(env, self._environment, self.read):
+                raise ForkRefusedError(reason)
             return
         depends_on_code = any(not reason.endswith(NOT_INHERITED) for reason in self.ready.left_to_ranks.values())
         names_folder = any(self._paths.cwd in text for text in (*env.values(), *config.command))  # then those paths must not move
         if os.getcwd() != self._paths.cwd and (self.holds_job_files or depends_on_code or names_folder or not self._paths.is_movable):
-            raise Refused("the imports depend on the folder of another job")
-        of_script = _names_in_script(config) | passed_as_arguments(env, self._environment, config.command, self.first_job.command)
+            raise ForkRefusedError("the imports depend on the folder of another job")
+        of_script = _names_in_script(config) | find_argument_variables(env, self._environment, config.command, self.first_job.command)
         self._compare_variables(env, self._environment, of_script)
         self._compare_inputs(self._read_inputs(config), self.first_job, of_script)
         self._export(self._library_exports)
         if find_cold_reason(config) != self.ready.cold:
-            raise Refused("the script would notice the imports of another job")
+            raise ForkRefusedError("the script would notice the imports of another job")
         for folder in self._made_folders:
             os.makedirs(folder, exist_ok=True)
 
-    def _compare_inputs(self, job: JobInputs, first: JobInputs, of_script: set[str]) -> None:
+    def _compare_inputs(self, job: ImportInputs, first: ImportInputs, of_script: set[str]) -> None:
         if (job.libraries, job.secrets, job.folder) != (first.libraries, first.secrets, first.folder):
-            raise Refused("the job has other imports, secrets or settings files")
+            raise ForkRefusedError("the job has other imports, secrets or settings files")
         if any(name in self.read for name, _ in job.arguments.items() ^ first.arguments.items()):
-            raise Refused("an import has read other arguments")
+            raise ForkRefusedError("an import has read other arguments")
         leads_elsewhere = {name for name, _ in job.relative_paths.items() ^ first.relative_paths.items()} & self.read
         if leads_elsewhere and os.getcwd() != self._paths.cwd:
-            raise Refused(f"{min(leads_elsewhere)} has led the imports to other files")
+            raise ForkRefusedError(f"{min(leads_elsewhere)} has led the imports to other files")
         exported = {name: job.environment[name] for name in self._exports if name in job.environment}
         self._compare_variables(job.environment, first.environment | exported, of_script)  # now with the settings of `accelerate launch`
 
@@ -160,8 +160,8 @@ class WarmImports:
             first = first | {"PYTHONPATH": self._paths.translate(first["PYTHONPATH"])}
         if first.get("HOME") == self._paths.tmp:  # as in a container
             first = first | {"HOME": self._paths.translate(first["HOME"])}
-        if names := differences(job, first, self.read, of_script):
-            raise Refused(f"the imports have seen another {', '.join(names[:5])}")
+        if names := find_differing_variables(job, first, self.read, of_script):
+            raise ForkRefusedError(f"the imports have seen another {', '.join(names[:5])}")
 
     def enter(self, env: Mapping[str, str], cwd: str) -> None:
         """In a fork, take these variables and folders. Raises OSError."""
@@ -206,8 +206,8 @@ class WarmImports:
 
 
 def _names_in_script(config: LauncherConfig) -> set[str]:
-    program = program_of(config)
-    return set() if program is None else ImportScan(own_folders(program, os.environ)).find_quoted_names(program)
+    program = parse_job_program(config)
+    return set() if program is None else ImportScan(program_folders(program, os.environ)).find_quoted_names(program)
 
 
 @contextlib.contextmanager

@@ -17,7 +17,8 @@ READ_EARLY = (
     *("CUDA_", "XLA_", "TPU_", "GRPC_", "GLOG_", "KINETO_", "GOTO_"),
     *READ_AT_IMPORT,
 )
-# A fork applies the first two itself. A GPU runtime reads the others when it starts, which is never before a fork: see ``unusable``.
+# A fork applies the first two itself. A GPU runtime reads the others when it starts, which is never before a fork: see
+# ``find_unusable_reason``.
 MAY_DIFFER = (THREADS, "TMPDIR", *NO_GPUS)
 # Libraries read these in native code, in a subprocess or by a scan of all variables, so we do not see it.
 READ_BY_LIBRARIES = ("FSSPEC_", "ARROW_", "JE_", "MIMALLOC_", "RUST_", "RAYON_", "TRITON_", "PATH", "HOME", *NO_GPUS)
@@ -28,7 +29,7 @@ QUIET_CPU_PERCENT = 50
 ROOMY_MEMORY_PERCENT, SHORT_MEMORY_PERCENT = 75, 90  # in use
 
 
-def refusal(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[str] = ()) -> str | None:
+def find_refusal_reason(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[str] = ()) -> str | None:
     """Return why a job cannot use a warm launcher that has imported without a job; None if it can. Never shows a value.
 
     ``job``, ``warm``: the environments of the two launchers. ``read``: variables that the warm launcher saw its imports read."""
@@ -45,7 +46,9 @@ def refusal(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[st
     return None
 
 
-def differences(job: Mapping[str, str], first: Mapping[str, str], read: Collection[str], of_script: Collection[str]) -> list[str]:
+def find_differing_variables(
+    job: Mapping[str, str], first: Mapping[str, str], read: Collection[str], of_script: Collection[str]
+) -> list[str]:
     """Return the variables that keep a job from using what was imported for the ``first`` job.
 
     We do not see what native code or a subprocess reads. So only our own variables and the values of those ``of_script`` may differ.
@@ -56,7 +59,9 @@ def differences(job: Mapping[str, str], first: Mapping[str, str], read: Collecti
     return sorted(name for name in different if name in read or name not in explained or name.startswith(unseen))
 
 
-def passed_as_arguments(job: Mapping[str, str], first: Mapping[str, str], command: Sequence[str], first_command: Sequence[str]) -> set[str]:
+def find_argument_variables(
+    job: Mapping[str, str], first: Mapping[str, str], command: Sequence[str], first_command: Sequence[str]
+) -> set[str]:
     """Return the variables that change together with an argument, as LR does in a sweep with ``--lr $LR``."""
     changed = [(old, new) for old, new in zip(first_command, command, strict=False) if old != new]
     return {name for name in job.keys() & first.keys() for old, new in changed if old.replace(first[name], job[name]) == new}
@@ -67,7 +72,7 @@ def import_environment(job: Mapping[str, str], tmp: str) -> dict[str, str]:
     return {name: value for name, value in job.items() if name not in JOB_MARKS} | {"TMPDIR": tmp}
 
 
-def unusable(framework: str, read: Collection[str]) -> str | None:
+def find_unusable_reason(framework: str, read: Collection[str]) -> str | None:
     """Return why no job can use a warm launcher whose imports have ``read`` these variables; None if jobs can.
 
     It sees all GPUs of its node, so a number of GPUs that it remembers would be wrong for a job."""
@@ -76,7 +81,7 @@ def unusable(framework: str, read: Collection[str]) -> str | None:
 
 
 @dataclass(frozen=True)
-class WarmState:
+class WarmLauncherState:
     """A running warm launcher. ``used_at``: Unix time of its start or its last fork. ``importing_s``: 0 once it is ready."""
 
     framework: str
@@ -86,7 +91,9 @@ class WarmState:
     uid: int = 0
 
 
-def to_end(running: Sequence[WarmState], allowed: Collection[str], machine_bytes: int, memory_percent: float) -> list[WarmState]:
+def choose_launchers_to_end(
+    running: Sequence[WarmLauncherState], allowed: Collection[str], machine_bytes: int, memory_percent: float
+) -> list[WarmLauncherState]:
     """Return the warm launchers that must end. Those that were used last stay, as far as they fit the budget.
 
     The Unix user that takes the most memory gives way first, so no project can push out the others."""
@@ -104,7 +111,9 @@ def to_end(running: Sequence[WarmState], allowed: Collection[str], machine_bytes
     return ended
 
 
-def to_start(wanted: Sequence[str], ready: Mapping[str, bool], has_jobs: bool, cpu_percent: float, memory_percent: float) -> str | None:
+def choose_framework_to_warm(
+    wanted: Sequence[str], ready: Mapping[str, bool], has_jobs: bool, cpu_percent: float, memory_percent: float
+) -> str | None:
     """Return the framework to import before a job asks for it: one at a time, on an idle machine. ``ready``: by running launcher."""
     if has_jobs or cpu_percent >= QUIET_CPU_PERCENT or memory_percent >= ROOMY_MEMORY_PERCENT or not all(ready.values()):
         return None

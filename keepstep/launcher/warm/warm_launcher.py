@@ -34,11 +34,11 @@ from typing import NoReturn
 
 from keepstep.command.translation import BadCommand
 from keepstep.launcher.container import add_container_variables
-from keepstep.launcher.launcher import find_cold_reason, run_launcher, unsafe_preload, wanted_libraries
-from keepstep.launcher.preload.libraries import READS, UnsafeImport
+from keepstep.launcher.launcher import find_cold_reason, find_job_libraries, find_preload_problem, run_launcher
+from keepstep.launcher.preload.libraries import READS, UnsafeImportError
 from keepstep.launcher.rank_process import reset_signals
-from keepstep.launcher.warm.imports import Refused, WarmImports, initial_environment
-from keepstep.launcher.warm.rules import import_environment, unusable
+from keepstep.launcher.warm.imports import ForkRefusedError, WarmImports, initial_environment
+from keepstep.launcher.warm.rules import find_unusable_reason, import_environment
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
     LauncherConfig,
@@ -46,13 +46,13 @@ from keepstep.protocol.messages import (
     LauncherForked,
     LauncherImporting,
     LauncherRefused,
-    Message,
+    ProtocolMessage,
     StartLauncher,
-    decode,
-    encode,
+    decode_message,
+    encode_message,
 )
-from keepstep.protocol.node_files import write_whole
-from keepstep.system.process_tree import adopt_orphans, end_orphans, os_state
+from keepstep.protocol.node_files import write_atomically
+from keepstep.system.process_tree import adopt_orphans, end_orphans, read_process_state
 
 LOCK, SOCKET, LOG, LIBRARIES = "lock", "socket", "log", "libraries"  # in its folder
 RAYLETS = "raylets"  # beside its folder; has an empty file named after each raylet's pid
@@ -64,7 +64,7 @@ OUTDATED = "packages on the node have changed since its warm launcher imported t
 
 
 @contextlib.contextmanager
-def socket_path(home: Path) -> Iterator[str]:
+def short_socket_path(home: Path) -> Iterator[str]:
     """Yield a short name of the socket in ``home``, because Unix socket paths end at 107 bytes."""
     folder = os.open(home, os.O_PATH)
     try:
@@ -78,7 +78,7 @@ def is_same_user(connection: socket.socket) -> bool:
     return bool(uid == os.geteuid())
 
 
-def framework_of(home: Path) -> str:
+def framework_of_home(home: Path) -> str:
     return home.name.partition("-")[0]
 
 
@@ -91,10 +91,10 @@ def make_home(home: Path) -> None:
 def main() -> None:
     """Run a warm launcher. Its input is the LauncherConfig of the job whose variables and folder it has, or empty for a base launcher."""
     home = Path(sys.argv[2])
-    framework, config = framework_of(home), sys.stdin.buffer.read()
+    framework, config = framework_of_home(home), sys.stdin.buffer.read()
     with open(os.devnull) as nothing:
         os.dup2(nothing.fileno(), 0)
-    by_site_hook = unsafe_preload(framework)  # the fork below would hide it
+    by_site_hook = find_preload_problem(framework)  # the fork below would hide it
     lock, in_use = _detach(home)
     _give_up_if(by_site_hook, home)
     with contextlib.suppress(OSError):
@@ -102,11 +102,11 @@ def main() -> None:
     reset_signals()
     gc.disable()
     imports = WarmImports(framework)
-    _give_up_if(unsafe_preload(framework), home)
+    _give_up_if(find_preload_problem(framework), home)
     if config:
-        _add_libraries(home, imports, initial_environment(), decode(config, LauncherConfig))
+        _add_libraries(home, imports, initial_environment(), decode_message(config, LauncherConfig))
     else:
-        _give_up_if(unusable(framework, imports.read), home)
+        _give_up_if(find_unusable_reason(framework, imports.read), home)
     _run(home, imports, lock, in_use)
 
 
@@ -117,12 +117,12 @@ def _run(home: Path, imports: WarmImports, lock: int, in_use: int) -> None:
     gc.freeze()
     agent, outdated = _serve(home, imports)
     os.close(lock)  # this process now serves one job
-    with _refusing(agent):
-        request = decode(agent.recv(4 * MESSAGE_BYTES), StartLauncher)
+    with _refuse_on_error(agent):
+        request = decode_message(agent.recv(4 * MESSAGE_BYTES), StartLauncher)
         request = replace(request, env=add_container_variables(request.env))
         if outdated:
-            raise Refused(OUTDATED)
-        config = decode(Path(request.config).read_bytes(), LauncherConfig)
+            raise ForkRefusedError(OUTDATED)
+        config = decode_message(Path(request.config).read_bytes(), LauncherConfig)
         imports.accept_job(request.env, config)
     if not (request.home and _has_libraries(config)):
         return _fork_launcher(agent, imports, request, in_use)
@@ -140,24 +140,24 @@ def _run(home: Path, imports: WarmImports, lock: int, in_use: int) -> None:
 
 def _has_libraries(config: LauncherConfig) -> bool:
     with contextlib.suppress(BadCommand):  # the job's launcher reports it
-        return bool(wanted_libraries(config, sys.modules)) and find_cold_reason(config) is None
+        return bool(find_job_libraries(config, sys.modules)) and find_cold_reason(config) is None
     return False
 
 
 def _add_libraries(home: Path, imports: WarmImports, env: dict[str, str], config: LauncherConfig) -> None:
     try:
         imports.add_libraries(env, config, careful=(home / CAREFUL).exists())
-    except UnsafeImport:
+    except UnsafeImportError:
         (home / CAREFUL).touch()
         os._exit(0)  # that undoes the import and frees the device
-    except Refused as reason:
+    except ForkRefusedError as reason:
         _give_up_if(str(reason), home)
-    write_whole(home / LIBRARIES, " ".join(name for name in READS if "." not in name).encode())
+    write_atomically(home / LIBRARIES, " ".join(name for name in READS if "." not in name).encode())
 
 
 def _fork_launcher(agent: socket.socket, imports: WarmImports, request: StartLauncher, in_use: int) -> None:
     """Become the job's reaper, and run its launcher in a fork."""
-    with _refusing(agent):
+    with _refuse_on_error(agent):
         _redirect_output(Path(request.errors))
         imports.show_marks(request.env)
     adopt_orphans()
@@ -177,7 +177,7 @@ def _fork_launcher(agent: socket.socket, imports: WarmImports, request: StartLau
 
 def _give_up_if(reason: str | None, home: Path) -> None:
     if reason is not None:
-        write_whole(home / UNUSABLE, reason.encode())
+        write_atomically(home / UNUSABLE, reason.encode())
         os._exit(0)
 
 
@@ -214,7 +214,7 @@ def _serve(home: Path, imports: WarmImports) -> tuple[socket.socket, bool]:
     if it exited, a container would end the fork as an orphan."""
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        with socket_path(home) as path:
+        with short_socket_path(home) as path:
             Path(f"{path}.new").unlink(missing_ok=True)
             listener.bind(f"{path}.new")
             listener.listen()
@@ -238,7 +238,7 @@ def _wait_for_agent(home: Path, listener: socket.socket) -> bool:
     deadline = time.monotonic() + PACKAGE_CHECK_S
     while (left_s := deadline - time.monotonic()) > 0:
         pids = (int(file.name) for file in home.with_name(RAYLETS).glob("*"))
-        if (raylet := next((pid for pid in pids if os_state(pid) not in (None, "Z")), None)) is None:
+        if (raylet := next((pid for pid in pids if read_process_state(pid) not in (None, "Z")), None)) is None:
             shutil.rmtree(home, ignore_errors=True)
             os._exit(0)
         try:
@@ -254,12 +254,15 @@ def _wait_for_agent(home: Path, listener: socket.socket) -> bool:
 
 
 @contextlib.contextmanager
-def _refusing(agent: socket.socket) -> Iterator[None]:
+def _refuse_on_error(agent: socket.socket) -> Iterator[None]:
     """If the block fails, tell the agent why, and exit."""
     try:
         yield
-    except (Refused, OSError, ValueError) as error:
-        _send(agent, LauncherRefused(str(error) if isinstance(error, Refused) else f"the warm launcher cannot prepare a fork: {error}"))
+    except (ForkRefusedError, OSError, ValueError) as error:
+        _send(
+            agent,
+            LauncherRefused(str(error) if isinstance(error, ForkRefusedError) else f"the warm launcher cannot prepare a fork: {error}"),
+        )
         os._exit(0)
 
 
@@ -276,6 +279,6 @@ def _reap(agent: socket.socket, launcher: int) -> NoReturn:
     os._exit(0)
 
 
-def _send(agent: socket.socket, message: Message) -> None:
+def _send(agent: socket.socket, message: ProtocolMessage) -> None:
     with contextlib.suppress(ConnectionError):
-        agent.send(encode(message))
+        agent.send(encode_message(message))

@@ -11,8 +11,16 @@ from keepstep.patches.patch import PatchMismatch
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
 # Native code has no frames. So the errors of GPUs, peers, disks and memory seem to arise in whatever line has called it.
 _PROGRAMMING_ERRORS = (
-    ArithmeticError, AssertionError, AttributeError, ImportError, LookupError, NameError, NotImplementedError, TypeError, ValueError,
-)  # fmt: skip
+    ArithmeticError,
+    AssertionError,
+    AttributeError,
+    ImportError,
+    LookupError,
+    NameError,
+    NotImplementedError,
+    TypeError,
+    ValueError,
+)
 _FORWARDED_ARGUMENTS = re.compile(r"(\(|, )\*args\b")
 _PROXY_METHODS = ("__getattr__", "__getitem__", "__len__")
 

@@ -14,9 +14,9 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from keepstep.accelerators.faults import find_fault
-from keepstep.common.validation.secret_masking import Mask
-from keepstep.frameworks.gpu_presence import GpusMissing, node_problem
-from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
+from keepstep.common.validation.secret_masking import SecretMask
+from keepstep.frameworks.gpu_presence import GpusMissing, find_node_problem
+from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_atomically
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.reporting.crashes import is_crash
@@ -28,14 +28,14 @@ CHILD_FAILED = ("CalledProcessError", "ChildFailedError")  # these only repeat t
 
 def write_error(path: Path, report_error: ErrorReport) -> None:
     """Write the report atomically. Raises OSError."""
-    write_whole(path, json.dumps(asdict(report_error)).encode())
+    write_atomically(path, json.dumps(asdict(report_error)).encode())
 
 
 def report_error(error: BaseException, facts: str, environment: Mapping[str, str]) -> None:
     """Report the exception that ended a rank to its agent. ``facts`` is JSON with the rank's ``shm``, ``rank`` and ``cwd``. Its lists
     ``secret`` and ``doubtful`` name the variables in ``environment`` whose values are masked."""
     known = json.loads(facts)
-    mask = Mask(*([environment[name] for name in known[kind]] for kind in ("secret", "doubtful")))
+    mask = SecretMask(*([environment[name] for name in known[kind]] for kind in ("secret", "doubtful")))
     files = NodeFiles(Path(known["shm"]))
     with contextlib.suppress(OSError, ValueError):  # the folder is gone; the agent still sees the exit code
         board = StatusPage.open(files.status_page(known["rank"]))
@@ -43,11 +43,11 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
         if status.failed_at is not None:  # keep the first error of a rank
             return
         handled = error.__context__ if isinstance(error, SystemExit) else None
-        report = describe(handled or error, known["cwd"], mask)
+        report = describe_error(handled or error, known["cwd"], mask)
         if handled is not None and find_fault(report.message) is None:  # only a GPU's error says more than the script's exit code
             return
         # Frameworks have many words for a missing GPU, and most sound like the user's mistake.
-        if status.first_step_at is None and not isinstance(error, GpusMissing) and (problem := node_problem()):
+        if status.first_step_at is None and not isinstance(error, GpusMissing) and (problem := find_node_problem()):
             report = replace(report, message=f"{problem}\n{report.message}", is_internal=False)
         earlier = read_error(files.error(known["rank"]))
         if earlier is not None and earlier.is_internal and report.type.endswith(CHILD_FAILED):
@@ -65,7 +65,7 @@ def read_error(path: Path) -> ErrorReport | None:
     return report
 
 
-def describe(error: BaseException, cwd: str, mask: Mask) -> ErrorReport:
+def describe_error(error: BaseException, cwd: str, mask: SecretMask) -> ErrorReport:
     """Describe an exception. Secrets are masked before the text is cut, because a part of a secret would not be recognized."""
     try:
         text = "".join(traceback.format_exception(error))
@@ -78,7 +78,7 @@ def describe(error: BaseException, cwd: str, mask: Mask) -> ErrorReport:
     kind = type(error)
     name = kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
     is_internal = is_crash(error)
-    place = _place(error, None if is_internal else cwd)
+    place = _locate_error(error, None if is_internal else cwd)
     return ErrorReport(name, mask.text(message)[:MESSAGE_CHARACTERS], mask.text(text)[-TRACEBACK_BYTES:], place, is_internal=is_internal)
 
 
@@ -88,7 +88,7 @@ def describe_crash(error: BaseException) -> ErrorReport:
     message = str(error) if len(str(error)) <= MESSAGE_CHARACTERS else "(its message is too long)"
     frames = "".join(traceback.format_tb(error.__traceback__))[MESSAGE_CHARACTERS - TRACEBACK_BYTES :]
     text = f"Traceback (most recent call last):\n{frames}{name}: {message}\n"
-    return ErrorReport(name, message, text, _place(error, None), is_internal=not isinstance(error, OSError | MemoryError))
+    return ErrorReport(name, message, text, _locate_error(error, None), is_internal=not isinstance(error, OSError | MemoryError))
 
 
 def report_crash(error: BaseException) -> None:
@@ -97,7 +97,7 @@ def report_crash(error: BaseException) -> None:
         write_error(NodeFiles(Path(os.environ["KEEPSTEP_SHM"])).error(int(os.environ["KEEPSTEP_RANK"])), describe_crash(error))
 
 
-def _place(error: BaseException, cwd: str | None) -> str:
+def _locate_error(error: BaseException, cwd: str | None) -> str:
     """Return the innermost frame of the user's code, or else the innermost frame."""
     if isinstance(error, SyntaxError) and error.filename:
         return f"{os.path.basename(error.filename)}:{error.lineno}"

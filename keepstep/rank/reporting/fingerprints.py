@@ -18,7 +18,7 @@ import xxhash
 
 from keepstep.compat import StrEnum
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.state.tree import Packed, is_array, is_torch
+from keepstep.state.tree import PackedArrays, is_array, is_torch_tensor
 from keepstep.verification.comparison import LARGEST
 
 MARK = "keepstep-fingerprints "
@@ -31,21 +31,21 @@ LONGEST_LINE = 4 * LINE_BYTES  # that is read; a single long path can exceed LIN
 _VARIABLE = re.compile(r"[0-9]+|\{.*\}")  # in keys: numbers, and the settings by which Lightning names a callback
 
 
-class Kind(StrEnum):
+class FingerprintKind(StrEnum):
     ARRAY = "array"  # of floats
     NUMBER = "number"  # a single float
     METRIC = "metric"
     DISCRETE = "discrete"  # integers, text and random state, which have no meaningful distance
 
 
-class Entry(NamedTuple):
+class FingerprintKey(NamedTuple):
     """``path`` starts with the name of a part, or with "metrics", "random" or "attached"."""
 
     path: str
-    kind: Kind
+    kind: FingerprintKind
 
 
-class Fingerprint(NamedTuple):
+class ValueFingerprint(NamedTuple):
     """``sketch`` is empty for DISCRETE. ``value``: as text, if there is only one."""
 
     digest: str
@@ -53,35 +53,35 @@ class Fingerprint(NamedTuple):
     value: str | None
 
 
-State = dict[Entry, Fingerprint]
+StateFingerprints = dict[FingerprintKey, ValueFingerprint]
 
 
-class TooManyFingerprints(Exception):
+class FingerprintLimitError(Exception):
     """A trial logged more than a study compares."""
 
 
-def fingerprints(trees: Iterable[tuple[str, Any]], metrics: Mapping[str, float], folders: Sequence[str]) -> State:
+def fingerprint_state(trees: Iterable[tuple[str, Any]], metrics: Mapping[str, float], folders: Sequence[str]) -> StateFingerprints:
     """Return the fingerprints of named trees and of metrics. Of a text that contains one of ``folders``, only the file name counts."""
-    sums: dict[Entry, _Sum] = {}
+    sums: dict[FingerprintKey, _FingerprintBuilder] = {}
     for name, tree in trees:
         first = len(sums)
         for path, leaf in _leaves(tree, name, folders):
-            entry = Entry(path, _kind(leaf))
+            entry = FingerprintKey(path, _kind(leaf))
             if name == "random":
-                entry = Entry("/".join(path.split("/")[:2]), Kind.DISCRETE)
+                entry = FingerprintKey("/".join(path.split("/")[:2]), FingerprintKind.DISCRETE)
             elif entry not in sums and len(sums) - first >= MAX_PATHS:
-                entry = Entry(f"{name}/*", entry.kind)
-            (sums.get(entry) or sums.setdefault(entry, _Sum(entry.kind))).add(leaf)
+                entry = FingerprintKey(f"{name}/*", entry.kind)
+            (sums.get(entry) or sums.setdefault(entry, _FingerprintBuilder(entry.kind))).add(leaf)
     for name, value in metrics.items():
-        sums.setdefault(Entry(f"metrics/{name}", Kind.METRIC), _Sum(Kind.METRIC)).add(value)
+        sums.setdefault(FingerprintKey(f"metrics/{name}", FingerprintKind.METRIC), _FingerprintBuilder(FingerprintKind.METRIC)).add(value)
     return {entry: total.result() for entry, total in sums.items()}
 
 
 def _leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple[str, Any]]:
     """Yield scalars and arrays with their paths, in an order that does not depend on that of the keys."""
-    node = node.unpack() if type(node) is Packed else node
+    node = node.unpack() if type(node) is PackedArrays else node
     if isinstance(node, Mapping):
-        for key, item in sorted(((_portable(str(key), folders), item) for key, item in node.items()), key=lambda pair: pair[0]):
+        for key, item in sorted(((_strip_folders(str(key), folders), item) for key, item in node.items()), key=lambda pair: pair[0]):
             yield from _leaves(item, f"{path}/{_VARIABLE.sub('*', key)[:200]}", folders)
     elif isinstance(node, list | tuple):
         for item in node:
@@ -89,10 +89,10 @@ def _leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple[str,
     elif isinstance(node, str) and (records := _json_lines(node)):  # such as a trainer's log history, with its times
         yield from _leaves(records, path, folders)
     else:
-        yield path, _portable(node, folders) if isinstance(node, str) else node
+        yield path, _strip_folders(node, folders) if isinstance(node, str) else node
 
 
-def _portable(text: str, folders: Sequence[str]) -> str:
+def _strip_folders(text: str, folders: Sequence[str]) -> str:
     return text.rpartition("/")[2] if any(folder in text for folder in folders) and "/" in text else text
 
 
@@ -103,19 +103,19 @@ def _json_lines(text: str) -> list[Any]:
         return []
 
 
-def _kind(leaf: Any) -> Kind:
+def _kind(leaf: Any) -> FingerprintKind:
     if not is_array(leaf, type(leaf)):
-        return Kind.NUMBER if isinstance(leaf, float) else Kind.DISCRETE
+        return FingerprintKind.NUMBER if isinstance(leaf, float) else FingerprintKind.DISCRETE
     if "float" not in str(leaf.dtype) and "complex" not in str(leaf.dtype):
-        return Kind.DISCRETE
-    return Kind.NUMBER if all(length == 1 for length in leaf.shape) else Kind.ARRAY
+        return FingerprintKind.DISCRETE
+    return FingerprintKind.NUMBER if all(length == 1 for length in leaf.shape) else FingerprintKind.ARRAY
 
 
-class _Sum:
+class _FingerprintBuilder:
     """Adds up values to one fingerprint."""
 
-    def __init__(self, kind: Kind) -> None:
-        self._kind, self._hash, self._sketch = kind, xxhash.xxh3_64(), np.zeros(0 if kind is Kind.DISCRETE else BUCKETS)
+    def __init__(self, kind: FingerprintKind) -> None:
+        self._kind, self._hash, self._sketch = kind, xxhash.xxh3_64(), np.zeros(0 if kind is FingerprintKind.DISCRETE else BUCKETS)
         self._count = 0  # of the numbers in the sketch
         self._values: set[str | None] = set()
 
@@ -129,11 +129,11 @@ class _Sum:
         value = leaf.item() if is_array(leaf, type(leaf)) else leaf
         self._hash.update(f"{value!a} ".encode())
         self._values.add(ascii(value)[:80])
-        if self._kind is not Kind.DISCRETE:
+        if self._kind is not FingerprintKind.DISCRETE:
             self._add_to_sketch(np.array([value]))
 
     def _add_to_sketch(self, chunk: Any) -> None:
-        if self._kind is Kind.DISCRETE:
+        if self._kind is FingerprintKind.DISCRETE:
             return
         with np.errstate(all="ignore"):  # the script may have turned warnings into errors
             values = np.nan_to_num((chunk.real + chunk.imag if chunk.dtype.kind == "c" else chunk).astype(np.float64), nan=LARGEST)
@@ -142,14 +142,14 @@ class _Sum:
         self._sketch += np.bincount(buckets, values.clip(-LARGEST, LARGEST) * signs, BUCKETS)
         self._count += len(values)
 
-    def result(self) -> Fingerprint:
+    def result(self) -> ValueFingerprint:
         sketch = array.array("d", [float(f"{number:.10g}") for number in self._sketch[: self._count]])
-        return Fingerprint(self._hash.hexdigest(), sketch, next(iter(self._values)) if len(self._values) == 1 else None)
+        return ValueFingerprint(self._hash.hexdigest(), sketch, next(iter(self._values)) if len(self._values) == 1 else None)
 
 
 def _chunks(array: Any) -> Iterator[Any]:
     """Yield the elements as contiguous NumPy arrays of at most CHUNK, without loss."""
-    if is_torch(array):
+    if is_torch_tensor(array):
         array = array.detach().cpu()
         array = (array.float() if array.is_floating_point() and array.element_size() < 4 else array).numpy()  # NumPy has no bfloat16
     flat = np.ascontiguousarray(array).reshape(-1)
@@ -163,7 +163,7 @@ def _tables() -> tuple[Any, Any]:
     return np.random.RandomState(0).randint(2, size=2 * CHUNK) * 2.0 - 1, np.arange(2 * CHUNK) % BUCKETS
 
 
-def to_lines(step: int, state: State) -> Iterator[str]:
+def format_fingerprints(step: int, state: StateFingerprints) -> Iterator[str]:
     """Yield log lines of at most LINE_BYTES. Each has the step, the number of entries in all lines, and some of the entries."""
     batches: list[list[str]] = [[]]
     for entry, fingerprint in state.items():
@@ -175,13 +175,13 @@ def to_lines(step: int, state: State) -> Iterator[str]:
         yield f"{MARK}[{step},{len(state)},[{','.join(batch)}]]\n"
 
 
-def from_log(log: str, limit: int = MAX_FINGERPRINTS) -> dict[int, State]:
+def parse_fingerprints(log: str, limit: int = MAX_FINGERPRINTS) -> dict[int, StateFingerprints]:
     """Return the states in the log of one rank and generation, by step. Leave out steps whose lines are damaged or missing.
 
     Raises TooManyFingerprints if it has more than ``limit`` of them, or of their lines."""
     if log.count(MARK) > limit:
-        raise TooManyFingerprints
-    states: dict[int, State] = {}
+        raise FingerprintLimitError
+    states: dict[int, StateFingerprints] = {}
     sizes: dict[int, int] = {}
     decoder = json.JSONDecoder()
     for text in log.split(MARK)[1:]:
@@ -192,15 +192,15 @@ def from_log(log: str, limit: int = MAX_FINGERPRINTS) -> dict[int, State]:
             continue
         limit -= len(state)
         if limit < 0:
-            raise TooManyFingerprints
+            raise FingerprintLimitError
         if type(step) is int and type(size) is int and 0 <= step <= MAX_STEP:
             states.setdefault(step, {}).update(state)
             sizes[step] = size
     return {step: states[step] for step, size in sizes.items() if len(states[step]) == size}
 
 
-def _read_row(path: Any, kind: Any, digest: Any, sketch: Any, value: Any) -> tuple[Entry, Fingerprint]:
+def _read_row(path: Any, kind: Any, digest: Any, sketch: Any, value: Any) -> tuple[FingerprintKey, ValueFingerprint]:
     """Check the types, because the script can write anything into its log."""
     if not (isinstance(path, str) and isinstance(digest, str) and isinstance(value, str | None) and len(sketch) <= BUCKETS):
         raise ValueError("not a fingerprint")
-    return Entry(path, Kind(kind)), Fingerprint(digest, array.array("d", sketch), value)
+    return FingerprintKey(path, FingerprintKind(kind)), ValueFingerprint(digest, array.array("d", sketch), value)

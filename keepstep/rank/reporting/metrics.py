@@ -22,17 +22,17 @@ PERSISTENT = 3  # consecutive reports with a non-finite metric
 LONGEST_FLOAT = -sys.float_info.min  # as text
 SALVAGE_S = 0.1  # how long a failed script's last metrics may delay its exit
 
-Values = Mapping[str, float | LateValue]
+MetricValues = Mapping[str, float | LateValue]
 
 
-class Metrics:
+class MetricPublisher:
     """``nonfinite_since`` is the first step of the current series of non-finite reports, once there are PERSISTENT of them; else 0.
 
     It covers all steps only after ``settle``."""
 
     def __init__(self, board: StatusPage, history: MetricBuffer | None, queue: DeviceQueue | None = None) -> None:
         self._board, self._history, self._queue = board, history, queue
-        self._pending: deque[tuple[int, float, Values]] = deque()  # step, Unix time, values
+        self._pending: deque[tuple[int, float, MetricValues]] = deque()  # step, Unix time, values
         self._lock = threading.RLock()  # any thread may enter a phase
         self._first_nonfinite: dict[str, int] = {}  # metric -> first non-finite step of this generation
         self._nonfinite_steps: tuple[int, ...] = ()  # steps of the first reports of the current non-finite series
@@ -42,10 +42,10 @@ class Metrics:
         """Publish the metrics of a step, now or once they arrive. Raises ValueError for a value that is not a number, or for too many."""
         if self._queue is None:
             self._write(
-                step, unix_time(), {name: value if type(value) is float else _number(name, value) for name, value in values.items()}
+                step, unix_time(), {name: value if type(value) is float else _to_float(name, value) for name, value in values.items()}
             )
             return
-        metrics = {name: self._queue.read_later(value) or _number(name, value) for name, value in values.items()}
+        metrics = {name: self._queue.read_later(value) or _to_float(name, value) for name, value in values.items()}
         with self._lock:
             self._pending.append((step, unix_time(), metrics))
             self.publish_arrived()
@@ -56,7 +56,7 @@ class Metrics:
         """Wait for the values of all steps, and publish them."""
         with self._lock:
             for _, _, metrics in reversed(self._pending):  # once the newest has arrived, the others usually have too
-                for value in _on_their_way(metrics):
+                for value in _iter_pending_values(metrics):
                     value.wait()
             self.publish_arrived()
 
@@ -65,7 +65,7 @@ class Metrics:
         with self._lock:
             pending = [metrics for at, _, metrics in self._pending if at <= step]
         for metrics in reversed(pending):
-            for value in _on_their_way(metrics):
+            for value in _iter_pending_values(metrics):
                 value.wait()
         self.publish_arrived()
 
@@ -81,7 +81,7 @@ class Metrics:
     def publish_arrived(self) -> None:
         """Publish the steps whose values have all arrived. It never waits for the device."""
         with self._lock:
-            while self._pending and not any(_on_their_way(self._pending[0][2])):
+            while self._pending and not any(_iter_pending_values(self._pending[0][2])):
                 step, at, metrics = self._pending.popleft()
                 self._write(step, at, {name: float(value) for name, value in metrics.items()})
 
@@ -99,12 +99,12 @@ class Metrics:
         self._board.metrics(metrics, self._first_nonfinite, self.nonfinite_since)
 
 
-def _on_their_way(metrics: Values) -> Iterator[LateValue]:
+def _iter_pending_values(metrics: MetricValues) -> Iterator[LateValue]:
     """Yield the values that have not arrived, newest first."""
     return (value for value in reversed([*metrics.values()]) if not isinstance(value, float) and not value.has_arrived())
 
 
-def _number(name: str, value: Any) -> float:
+def _to_float(name: str, value: Any) -> float:
     try:
         # float("1") would accept text. For a longer tensor, torch raises the same type of error as for a broken GPU.
         if isinstance(value, str | bytes) or (hasattr(value, "numel") and value.numel() != 1):

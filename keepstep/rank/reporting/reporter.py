@@ -11,27 +11,27 @@ from typing import Any
 
 from keepstep.common.progress import PROGRESS
 from keepstep.common.stopwatch import COMMUNICATION, STOPWATCH
-from keepstep.frameworks.base import Adapter, DeviceQueue
+from keepstep.frameworks.base import DeviceQueue, FrameworkAdapter
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage, unix_time
 from keepstep.rank.reporting.metric_buffer import MetricBuffer
-from keepstep.rank.reporting.metrics import Metrics
-from keepstep.rank.reporting.tracing import Tracer
+from keepstep.rank.reporting.metrics import MetricPublisher
+from keepstep.rank.reporting.tracing import StepTracer
 from keepstep.reasons import EventReason
 
 
-class Reporter:
+class RankReporter:
     """``board``, ``metrics`` and ``tracer`` are None outside a job."""
 
     def __init__(self, environment: RankConfig) -> None:
         self._environment = environment
         self.board = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank)) if environment.shm else None
         self.earlier = self.board.read() if self.board else None  # an earlier process of this rank may have run a stage
-        self.metrics: Metrics | None = None
-        self.tracer: Tracer | None = None
+        self.metrics: MetricPublisher | None = None
+        self.tracer: StepTracer | None = None
         self.queue: DeviceQueue | None = None
         self.current_phase = RankPhase.START
         self._step_times = STOPWATCH.finish_step
@@ -39,7 +39,7 @@ class Reporter:
         self._reported_restore = bool(self.earlier and self.earlier.restored_at)
         self._warned: set[tuple[EventReason, str]] = set()
 
-    def begin(self, framework: Adapter, job_steps: int, parts: Callable[[], dict[str, Any]]) -> None:
+    def begin(self, framework: FrameworkAdapter, job_steps: int, parts: Callable[[], dict[str, Any]]) -> None:
         """Start measuring, and show the agent that this process reports steps. ``parts`` returns those of the current stage."""
         shm, place = self._environment.shm, self._environment.place
         if self.board and shm:
@@ -47,8 +47,8 @@ class Reporter:
             has_curves = place.rank in (0, place.world_size - 1)  # in a pipeline, the last rank has the loss
             history = MetricBuffer(shm, place.generation, warn, job_steps > 0, place.rank > 0) if has_curves else None
             self.queue = framework.queue
-            self.metrics = Metrics(self.board, history, self.queue)
-            self.tracer = Tracer(framework, self.board, NodeFiles(shm).trace(place.rank))
+            self.metrics = MetricPublisher(self.board, history, self.queue)
+            self.tracer = StepTracer(framework, self.board, NodeFiles(shm).trace(place.rank))
             if self._environment.trial:
                 from keepstep.rank.reporting.trial_tracer import TrialTracer  # other jobs never load it
 
@@ -61,7 +61,7 @@ class Reporter:
             if self.earlier and self.earlier.phase is RankPhase.DONE:
                 self.board.phase(RankPhase.START)
 
-    def first_step(self, framework: Adapter) -> None:
+    def first_step(self, framework: FrameworkAdapter) -> None:
         """Note that a rank that trains alone on one device waits for no other."""
         is_alone = self._environment.place.world_size == 1 and self._environment.role is None
         if is_alone and not framework.communicates():

@@ -12,7 +12,7 @@ from threading import get_ident, main_thread
 from typing import Any
 
 from keepstep.common.stopwatch import BETWEEN_STEPS, STOPWATCH
-from keepstep.frameworks.base import Adapter
+from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
 
@@ -21,8 +21,8 @@ RESULT = "result"  # JSON: [traced steps, problem or null]
 NO_PROFILER = "the script uses no framework with a profiler. KeepStep can profile PyTorch, TensorFlow and JAX"
 
 
-class Tracer:
-    def __init__(self, framework: Adapter, board: StatusPage, folder: Path) -> None:
+class StepTracer:
+    def __init__(self, framework: FrameworkAdapter, board: StatusPage, folder: Path) -> None:
         self._framework, self._board, self._folder = framework, board, folder
         self._profiler = contextlib.ExitStack()
         self._steps: int | None = None  # traced so far; None: the profiler is off

@@ -12,20 +12,20 @@ from functools import partial, wraps
 from typing import Any
 
 from keepstep.data import Batches
-from keepstep.frameworks.base import Adapter
+from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.patches.pytorch import BATCH_SIZES
-from keepstep.protocol.trial_facts import TrialFacts, to_line
-from keepstep.snapshot.transfer.frozen_arrays import Frozen
-from keepstep.snapshot.writing.plan import plan_part
-from keepstep.state.arrays import is_a
+from keepstep.protocol.trial_facts import TrialFacts, format_log_line
+from keepstep.snapshot.transfer.frozen_arrays import FrozenArrayDetector
+from keepstep.snapshot.writing.plan import plan_section
+from keepstep.state.arrays import isinstance_by_name
 
 COUNTED_STEPS = 16  # in which we count samples, after the first
 
 
-class Facts:
+class TrialFactsLogger:
     """``parts`` returns those of the current stage."""
 
-    def __init__(self, framework: Adapter, world_size: int, parts: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, framework: FrameworkAdapter, world_size: int, parts: Callable[[], dict[str, Any]]) -> None:
         self._framework, self._world_size, self._parts = framework, world_size, parts
         self._known = TrialFacts()
         self._steps = 0
@@ -45,7 +45,7 @@ class Facts:
 
     def state_changed(self, shared: Any, own: Any) -> None:
         """Take the trees of a snapshot with a new layout. The largest counts, because optimizers create their state late."""
-        sizes = (plan_part(tree, "state", 0, 1, Frozen())[0].layout.size for tree in (shared, own))
+        sizes = (plan_section(tree, "state", 0, 1, FrozenArrayDetector())[0].layout.size for tree in (shared, own))
         self._measure("state_bytes", lambda: max(self._known.state_bytes or 0, sum(sizes)))
 
     def _measure(self, name: str, measure: Callable[[], int | None]) -> None:
@@ -56,7 +56,7 @@ class Facts:
             _log(f"keepstep: Training continues, but this trial could not measure {name}: {error!r}\n")
         if value != getattr(self._known, name):
             self._known = replace(self._known, **{name: value})
-            _log(to_line(self._known))
+            _log(format_log_line(self._known))
 
     def _gradient_bytes(self) -> int | None:
         return self._framework.gradient_bytes(self._parts())
@@ -82,7 +82,7 @@ class Facts:
         """Return the samples that most steps have fetched. Others may include an evaluation, or the end of an epoch."""
         fetched, self._fetched = self._fetched, []
         fetched = [
-            each for each in fetched if not is_a(each, "keepstep.frameworks.pytorch.loaders.batches_loader._BatchSampler")
+            each for each in fetched if not isinstance_by_name(each, "keepstep.frameworks.pytorch.loaders.batches_loader._BatchSampler")
         ]  # ``Batches`` counts
         size = self._batch_size(fetched[0]) if len(set(map(id, fetched))) == 1 else None  # of several sources, one may validate
         self._samples[size and size * len(fetched)] += 1
@@ -92,9 +92,9 @@ class Facts:
     def _batch_size(self, source: Any) -> int | None:
         if isinstance(source, Batches):  # if it serves one of several ranks, the others may have the same samples or their own
             return int(source.batch_size) if source.world_size > 1 or self._world_size == 1 else None
-        from keepstep.frameworks.pytorch.monitoring.sizes import global_batch
+        from keepstep.frameworks.pytorch.monitoring.sizes import global_batch_size
 
-        return global_batch(source, self._parts()) if sys.modules["torch"].distributed.is_initialized() else None
+        return global_batch_size(source, self._parts()) if sys.modules["torch"].distributed.is_initialized() else None
 
 
 def _log(line: str) -> None:

@@ -1,4 +1,4 @@
-"""The ``Tracer`` of a trial. It collects the facts, and measures communication in frameworks that show it only in a profile.
+"""The ``StepTracer`` of a trial. It collects the facts, and measures communication in frameworks that show it only in a profile.
 
 The profile covers a few early steps. All ranks leave these out of their times, because the profiler slows them down. Later steps count the
 measured share as communication. If the profile fails or shows no collective, communication stays unknown.
@@ -15,14 +15,14 @@ from threading import get_ident
 from typing import Any
 
 from keepstep.common.stopwatch import COMMUNICATION, STOPWATCH
-from keepstep.frameworks.base import Adapter
+from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.frameworks.exposed_communication import exposed_share
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.reporting.tracing import Tracer
-from keepstep.rank.reporting.trial_facts import Facts
+from keepstep.rank.reporting.tracing import StepTracer
+from keepstep.rank.reporting.trial_facts import TrialFactsLogger
 
 # Steps of this process. In the one before FIRST and the one after LAST, ranks wait for each other's profiler.
 FIRST, LAST = 3, 7
@@ -30,17 +30,17 @@ FEWEST_PROFILED = 3  # if the profile has to end early
 SHORTEST_TRIAL = 15  # steps
 
 
-class TrialTracer(Tracer):
+class TrialTracer(StepTracer):
     """``parts`` returns those of the current stage. ``job_steps``: finished before this process."""
 
     def __init__(
-        self, framework: Adapter, board: StatusPage, environment: RankConfig, parts: Callable[[], dict[str, Any]], job_steps: int
+        self, framework: FrameworkAdapter, board: StatusPage, environment: RankConfig, parts: Callable[[], dict[str, Any]], job_steps: int
     ) -> None:
         trial, place = environment.trial, environment.place
         assert trial is not None
         assert environment.shm is not None
         super().__init__(framework, board, NodeFiles(environment.shm).trace(place.rank))
-        self._facts = Facts(framework, place.world_size, parts) if place.rank == 0 else None
+        self._facts = TrialFactsLogger(framework, place.world_size, parts) if place.rank == 0 else None
         measures_speed = not (trial.fingerprints or trial.pauses or environment.role) and trial.last_step - job_steps >= SHORTEST_TRIAL
         self._wants_profile = measures_speed
         self._finished = 0

@@ -15,12 +15,12 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from keepstep.common.stopwatch import CHECKPOINT, STOPWATCH
-from keepstep.frameworks.base import Adapter
+from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.protocol.rank_config import background_bytes
 from keepstep.reasons import COPIES_BLOCK
-from keepstep.snapshot.async_copy.copy_thread import CopyThread, Flight
-from keepstep.snapshot.async_copy.mutation_guard import Owned, Split, Steady
-from keepstep.snapshot.writing.draft import Draft
+from keepstep.snapshot.async_copy.copy_thread import AsyncCopy, CopyThread
+from keepstep.snapshot.async_copy.mutation_guard import MutationGuard, OptimizerTensors, SteadySplit
+from keepstep.snapshot.writing.draft import SnapshotDraft
 
 PROBATION = 2  # updates
 PATIENCE_S = 1.0  # for a device, after the script has failed
@@ -31,20 +31,20 @@ CHANGED = (
 FAILED = "The snapshot of step {step} could not be copied in the background ({error}). " + COPIES_BLOCK
 
 
-class Background:
+class BackgroundCopier:
     """The ``Gate`` of one stage. ``is_large``: its state is worth a copy in the background. ``problem`` says why copies block anyway."""
 
-    def __init__(self, framework: Adapter) -> None:
+    def __init__(self, framework: FrameworkAdapter) -> None:
         self._framework = framework
         self._threshold = background_bytes()
         self.is_large = False
         self.problem: str | None = None
-        self.flight: Flight | None = None
+        self.flight: AsyncCopy | None = None
         self.is_typical = False  # the newest flight costs what later ones will
         self._thread: CopyThread | None = None
         self._probation = PROBATION
-        self._on_probation: tuple[int, Steady] | None = None  # with its step
-        self._split: Split | None = None  # of the newest flight
+        self._on_probation: tuple[int, MutationGuard] | None = None  # with its step
+        self._split: SteadySplit | None = None  # of the newest flight
         self._blocks_once = False
         self._sized_for: int | None = None  # the writer's ``shape_changes`` when the state was too small
         self._devices: set[Any] = set()
@@ -54,8 +54,8 @@ class Background:
         self._process, self._lock = os.getpid(), threading.RLock()  # a signal handler may use ``.data``
         self.before_change = STOPWATCH.timed(CHECKPOINT, self._before_change)
 
-    def steady(self, parts: dict[str, Any], shape_changes: int) -> Owned | None:
-        """Return the tensors that a thread may copy; None if this snapshot must block. Call it after ``land``."""
+    def steady(self, parts: dict[str, Any], shape_changes: int) -> OptimizerTensors | None:
+        """Return the tensors that a thread may copy; None if this snapshot must block. Call it after ``wait_for_copy``."""
         if os.getpid() != self._process:  # a fork has neither the thread nor the gate
             return None
         self._examine(counts=False)
@@ -67,10 +67,10 @@ class Background:
         blocks, self._blocks_once = self._blocks_once, False
         return owned if self.is_large and not blocks else None
 
-    def start(self, draft: Draft, owned: Owned, commit: Callable[[], None]) -> bool:
+    def start(self, draft: SnapshotDraft, owned: OptimizerTensors, commit: Callable[[], None]) -> bool:
         """Start a flight. Return False if the snapshot must block after all."""
         if not (self._split and self._split.fits(draft.arrays, draft.specs, owned)):
-            self._split = Split(draft.arrays, draft.specs, owned)
+            self._split = SteadySplit(draft.arrays, draft.specs, owned)
         if not self._split.is_most:
             return False
         self._hooks = self._hooks or self._framework.announce(self)
@@ -81,8 +81,8 @@ class Background:
         try:
             self._thread = self._thread or CopyThread()
             with sys.modules["torch"].no_grad():
-                steady = Steady(self._split, draft.arrays, owned, whole)
-                self.flight = Flight(draft, steady, commit, self._thread)
+                steady = MutationGuard(self._split, draft.arrays, owned, whole)
+                self.flight = AsyncCopy(draft, steady, commit, self._thread)
         except RuntimeError:  # out of memory or threads. A broken device fails in the blocking copy too
             return False
         self.is_typical = not whole
@@ -100,7 +100,7 @@ class Background:
             if stream != (current := accelerator.current_stream(stream.device)):
                 current.wait_stream(stream)
 
-    def land(self) -> Flight | None:
+    def wait_for_copy(self) -> AsyncCopy | None:
         """Wait for the flight to end, and return it if there is one."""
         if (flight := self.flight) is None or os.getpid() != self._process:
             return None

@@ -9,17 +9,17 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from keepstep.frameworks.base import Adapter
+from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.protocol.replicas import EARLY_STEPS, ArrayDigests, Occasion, ReplicaDigest, digest_bytes, publish_digest
-from keepstep.rank.stages.stage import Stage
-from keepstep.snapshot.transfer.fingerprint import fingerprints
+from keepstep.protocol.replicas import EARLY_STEPS, ArrayDigests, DigestOccasion, ReplicaDigest, digest_bytes, publish_digest
+from keepstep.rank.stages.stage import TrainingStage
+from keepstep.snapshot.transfer.fingerprint import fingerprint_tensors
 from keepstep.snapshot.transfer.host_copy import host_bytes
-from keepstep.state.elastic import same
-from keepstep.state.rank_local import OwnState
-from keepstep.state.tree import CAPTURE_ERRORS, flatten, is_torch, spec_of
+from keepstep.state.elastic import trees_equal
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.tree import CAPTURE_ERRORS, describe_leaf, flatten_tree, is_torch_tensor
 
 FREED = "the array's memory was freed"
 
@@ -28,10 +28,10 @@ OTHER_VALUES = "the values beside the arrays, such as the learning rate"
 _UNREADABLE = (*CAPTURE_ERRORS, PatchMismatch, RuntimeError, OSError)  # a comparison never ends training; the next snapshot reports these
 
 
-class Replica:
+class ReplicaDigester:
     """The replica of one stage."""
 
-    def __init__(self, environment: RankConfig, framework: Adapter, stage: Stage) -> None:
+    def __init__(self, environment: RankConfig, framework: FrameworkAdapter, stage: TrainingStage) -> None:
         self._shm, self._place, self._framework, self._stage = environment.shm, environment.place, framework, stage
         self._separation = self._shm and NodeFiles(self._shm).separate_replicas()
         self._exists = self._place.world_size > 1
@@ -39,7 +39,7 @@ class Replica:
         self._published: ReplicaDigest | None = None
         self._values: list[Any] = []  # see ``WeightsWatch.copy_values``, after the last step
 
-    def resume(self, own: OwnState) -> None:
+    def resume(self, own: RankLocalState) -> None:
         if own.has_own_replica and self._separation and self._exists:
             self.separate_from = 0
             with contextlib.suppress(OSError):
@@ -52,7 +52,7 @@ class Replica:
             with contextlib.suppress(*_UNREADABLE):
                 self._values = self._stage.weights.copy_values()
 
-    def mark_snapshot(self, shared: dict[str, Any], own: OwnState) -> None:
+    def mark_snapshot(self, shared: dict[str, Any], own: RankLocalState) -> None:
         """Make a snapshot hold the whole replica, once the agent has asked for that. If the adapter has, replicas differ on purpose."""
         self._exists = self._place.world_size > 1 and any(shared.values()) and not own.has_own_replica
         if self._exists and self.separate_from is None and self._is_separation_ordered():
@@ -60,7 +60,7 @@ class Replica:
         own.has_own_replica |= self.separate_from is not None
         if not (self._exists or self._published) and self._stage.stepped and self._is_separation_ordered():
             with contextlib.suppress(OSError):  # the order was meant for an earlier stage, but all checkpoints wait for an answer
-                self._announce({}, Occasion.TRAINING, 0, self._stage.job_steps)
+                self._announce({}, DigestOccasion.TRAINING, 0, self._stage.job_steps)
 
     def _is_separation_ordered(self) -> bool:
         return self._separation is not None and os.access(self._separation, os.F_OK)
@@ -88,37 +88,37 @@ class Replica:
                 self._publish(shared, is_edited=False)
 
     def _publish(self, shared: dict[str, Any], is_edited: bool) -> None:
-        skeleton, leaves = flatten(shared)
+        skeleton, leaves = flatten_tree(shared)
         if not (leaves and self._shm):
             return
         arrays, fingerprinted = digest_arrays([(path.removeprefix("/"), array) for path, array in leaves])
         arrays[OTHER_VALUES] = digest_bytes(json.dumps(skeleton).encode())
-        self._announce(arrays, Occasion.EDITED if is_edited else self._find_occasion(), fingerprinted, self.separate_from)
+        self._announce(arrays, DigestOccasion.EDITED if is_edited else self._find_occasion(), fingerprinted, self.separate_from)
 
-    def _announce(self, arrays: ArrayDigests, occasion: Occasion, fingerprinted: int, separate_from: int | None) -> None:
+    def _announce(self, arrays: ArrayDigests, occasion: DigestOccasion, fingerprinted: int, separate_from: int | None) -> None:
         assert self._shm is not None
         step, start = self._stage.job_steps, self._stage.steps_elsewhere or 0
         value = digest_bytes(json.dumps(arrays).encode())
         self._published = ReplicaDigest(self._place.generation, step, value, occasion, fingerprinted, separate_from, start)
         publish_digest(self._shm, self._place.rank, self._published, arrays)
 
-    def _find_occasion(self) -> Occasion:
+    def _find_occasion(self) -> DigestOccasion:
         steps = self._stage.steps
         if (steps <= EARLY_STEPS[-1] or self.separate_from is not None) and self._framework.ranks_may_drift(self._stage.parts):
-            return Occasion.LOCAL_STEPS
-        return Occasion.FIRST_STEPS if steps <= EARLY_STEPS[0] else Occasion.TRAINING
+            return DigestOccasion.LOCAL_STEPS
+        return DigestOccasion.FIRST_STEPS if steps <= EARLY_STEPS[0] else DigestOccasion.TRAINING
 
     def _is_edited(self) -> bool:
         """Scripts like to copy averaged weights into the model of rank 0 alone. They use ``.data``, whose changes torch does not count."""
         weights = self._stage.weights
-        return weights.changed_since_step() or not same(self._values, weights.copy_values())
+        return weights.changed_since_step() or not trees_equal(self._values, weights.copy_values())
 
 
 def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], int]:
     """Return (a digest by path, how many were taken on a device). Raises StateError for an array that no snapshot can hold."""
-    filled = [(path, array) for path, array in leaves if spec_of(path, array).size]
-    on_devices = {index: array for index, (_, array) in enumerate(filled) if is_torch(array) and not array.is_cpu}
-    found = fingerprints(on_devices) if on_devices else {}
+    filled = [(path, array) for path, array in leaves if describe_leaf(path, array).size]
+    on_devices = {index: array for index, (_, array) in enumerate(filled) if is_torch_tensor(array) and not array.is_cpu}
+    found = fingerprint_tensors(on_devices) if on_devices else {}
     digests = {}
     for index, (path, array) in enumerate(filled):
         digests[path] = digest_bytes(repr(found[index]).encode()) if index in found else _digest_on_host(array)
@@ -128,11 +128,11 @@ def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], in
 def _digest_on_host(array: Any) -> int:
     import numpy as np
 
-    if is_torch(array) and not array.untyped_storage().nbytes():  # a view with an offset still has an address
+    if is_torch_tensor(array) and not array.untyped_storage().nbytes():  # a view with an offset still has an address
         raise ValueError(FREED)
-    if is_torch(array) and (data := host_bytes(array)):
+    if is_torch_tensor(array) and (data := host_bytes(array)):
         return digest_bytes(data)
-    dense = array.detach().cpu().resolve_neg().contiguous() if is_torch(array) else np.ascontiguousarray(array)
+    dense = array.detach().cpu().resolve_neg().contiguous() if is_torch_tensor(array) else np.ascontiguousarray(array)
     if not (data := host_bytes(dense)):
         raise ValueError(FREED)
     return digest_bytes(data)

@@ -9,32 +9,32 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from keepstep.common.network.agreement import LAG_STEPS, Agreement
+from keepstep.common.network.agreement import LAG_STEPS, RankAgreement
 from keepstep.common.protection_reports import publish_protection
 from keepstep.common.stopwatch import CHECKPOINT, STOPWATCH
-from keepstep.frameworks.base import Adapter
+from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.verification import Verification, read_verdict
-from keepstep.rank.reporting.metrics import Metrics
-from keepstep.rank.reporting.reporter import Reporter
-from keepstep.rank.snapshotting.background_copy import Background
-from keepstep.rank.snapshotting.replica_digests import Replica
-from keepstep.rank.snapshotting.verifier import Verifier
-from keepstep.rank.stages.sequence import Stages
-from keepstep.rank.stages.stage import Stage
+from keepstep.rank.reporting.metrics import MetricPublisher
+from keepstep.rank.reporting.reporter import RankReporter
+from keepstep.rank.snapshotting.background_copy import BackgroundCopier
+from keepstep.rank.snapshotting.replica_digests import ReplicaDigester
+from keepstep.rank.snapshotting.verifier import ResumeVerifier
+from keepstep.rank.stages.sequence import StageSequence
+from keepstep.rank.stages.stage import TrainingStage
 from keepstep.reasons import EventReason
-from keepstep.snapshot.async_copy.mutation_guard import Owned
+from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
 from keepstep.snapshot.formats.slots import SLOTS
-from keepstep.snapshot.transfer.device_to_host import any_pinned
-from keepstep.snapshot.writing.admission import NoRoomForSnapshots, no_room, shortage_warning
-from keepstep.snapshot.writing.draft import Draft
-from keepstep.snapshot.writing.interval import SnapshotInterval, decides_at
+from keepstep.snapshot.transfer.device_to_host import has_pinned_tensor
+from keepstep.snapshot.writing.admission import NoRoomForSnapshots, no_capacity_error, shortage_warning
+from keepstep.snapshot.writing.draft import SnapshotDraft
+from keepstep.snapshot.writing.interval import SnapshotInterval, is_decision_step
 from keepstep.snapshot.writing.slot_rule import is_behind
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.state.rank_local import OwnState
-from keepstep.state.tree import StateError, StateUnavailable, flatten
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.tree import StateError, StateUnavailable, flatten_tree
 
 PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
 INTERVAL = "interval"  # name of the attached state
@@ -60,11 +60,17 @@ class RepeatUnfinished(StateUnavailable):
     """No trainer may go on after it. Like any error of the script in a repeated step, it costs no restart budget."""
 
 
-class Snapshots:
+class StageSnapshotter:
     """The snapshots of one stage. ``writer`` is None outside a job, and before ``run.restore``."""
 
     def __init__(
-        self, environment: RankConfig, framework: Adapter, stages: Stages, stage: Stage, agreement: Agreement, reporter: Reporter
+        self,
+        environment: RankConfig,
+        framework: FrameworkAdapter,
+        stages: StageSequence,
+        stage: TrainingStage,
+        agreement: RankAgreement,
+        reporter: RankReporter,
     ) -> None:
         self._environment, self._framework, self._stages, self._stage = environment, framework, stages, stage
         self._agreement, self._reporter = agreement, reporter
@@ -78,9 +84,9 @@ class Snapshots:
         self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
         self._slots = SLOTS  # number that fit into memory, as last reported
-        self.background = Background(framework)
-        self.verifier = Verifier(environment, framework, stage, reporter.board)
-        self._replica = Replica(environment, framework, stage)
+        self.background = BackgroundCopier(framework)
+        self.verifier = ResumeVerifier(environment, framework, stage, reporter.board)
+        self._replica = ReplicaDigester(environment, framework, stage)
         self._start_s = 0.0  # that it took to start the copy in the background
         self._resumed_at: int | None = None  # the first step after a restart that has kept the interval
         self._reached_step = 0  # of the newest state from before the restart; steps up to it are repeated on purpose
@@ -101,7 +107,7 @@ class Snapshots:
             raise RepeatUnfinished(f"the script began another stage before it had repeated step {restore.newest_step}")
         self.writer = SnapshotWriter(environment.shm, environment.place, step, environment.neighbor)
 
-    def resume(self, own: OwnState) -> None:
+    def resume(self, own: RankLocalState) -> None:
         """Go on with the interval from before the restart. Rank 0 confirms it, because ranks may have saved different ones."""
         self._replica.resume(own)
         if self.interval.auto and (every := own.attached.get(INTERVAL)):
@@ -112,9 +118,9 @@ class Snapshots:
         """Call it after each step."""
         if self.interval.auto and self.writer is not None:
             step = self._stage.job_steps
-            if decides_at(step) or step == self._resumed_at:
+            if is_decision_step(step) or step == self._resumed_at:
                 self._agreement.post_interval(step, self.interval.decide())
-            if step > LAG_STEPS and (decides_at(step - LAG_STEPS) or step - LAG_STEPS == self._resumed_at):
+            if step > LAG_STEPS and (is_decision_step(step - LAG_STEPS) or step - LAG_STEPS == self._resumed_at):
                 self._undecided_step = step - LAG_STEPS
             if self._undecided_step is not None and (every := self._agreement.interval(self._undecided_step)):
                 self.interval.every, self._undecided_step = every, None
@@ -124,7 +130,7 @@ class Snapshots:
         if self.writer is None:
             return
         if self.writer.has_removed_slots:
-            self.land()
+            self.wait_for_copy()
         stage, board, every = self._stage, self._reporter.board, self._environment.every_steps
         assert board is not None
         self._replica.step_finished()
@@ -135,7 +141,7 @@ class Snapshots:
         if step < self._reached_step:
             return
         if flight and (flight.has_ended or flight.draft.header.pinned):  # the coordinator gives up on a pin that is two steps late
-            self.land()
+            self.wait_for_copy()
         if not self.background.flight:
             self.writer.tend((every is not None and -step % every <= PIN_LEAD) or board.checkpoint_request >= step)
         pin = (every is not None and step % every == 0) or board.checkpoint_request == step
@@ -176,7 +182,7 @@ class Snapshots:
     def probe(self) -> None:
         """Raise what a snapshot would raise for a state that cannot be saved."""
         shared, own = self._stage.capture()
-        flatten({"shared": shared, "own": own.tree()})
+        flatten_tree({"shared": shared, "own": own.tree()})
 
     def _is_staged(self) -> bool:
         """Whether the restored checkpoint still takes memory. The agent frees that soon after the first step."""
@@ -190,13 +196,13 @@ class Snapshots:
         ``is_final``: no resume will repeat the step, so it must get a slot."""
         writer, step = self.writer, self._stage.job_steps
         assert writer is not None
-        self.land()
+        self.wait_for_copy()
         if self._reporter.current_phase is RankPhase.SAVE and not is_final:  # elsewhere, a long wait would count as a hang
             writer.await_slot(self._reached_step)
         try:
             self._take(pin, is_regular, is_last=True)
             if is_final and writer.limit and writer.newest < step:
-                writer.make_room()
+                writer.force_free_slot()
                 self._take(pin, is_regular, is_last=True)
         except NoRoomForSnapshots as error:
             self._give_up(error)
@@ -204,13 +210,13 @@ class Snapshots:
             self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, f"last {step}", NO_SLOT.format(step=step, newest=writer.newest))
 
     def pin_newest(self) -> None:
-        """Keep the newest snapshot for a checkpoint. Call ``land`` first."""
+        """Keep the newest snapshot for a checkpoint. Call ``wait_for_copy`` first."""
         assert self.writer is not None
         self.digest_last_step()
         self.writer.pin_newest()
 
     def digest_last_step(self) -> None:
-        """Have the replicas in an ordinary snapshot of the last step compared. Call ``land`` first."""
+        """Have the replicas in an ordinary snapshot of the last step compared. Call ``wait_for_copy`` first."""
         if self.writer is not None and self.writer.newest == self._stage.job_steps and self._stage.stepped:
             self._replica.check_last_step()
 
@@ -220,9 +226,9 @@ class Snapshots:
         text = f"{str(error).splitlines()[0]} Until the next restart, the job continues without snapshots and checkpoints"
         self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
 
-    def land(self) -> None:
+    def wait_for_copy(self) -> None:
         """Wait for the copy in the background, if there is one, and undo a cleaning. Only then is ``writer`` up to date."""
-        if flight := self.background.land():
+        if flight := self.background.wait_for_copy():
             assert self.writer is not None
             if self.writer.newest == (step := flight.draft.header.step):
                 self.newest_step = self.regular_step = step
@@ -245,10 +251,10 @@ class Snapshots:
         assert writer is not None
         if self.background.flight and not (pin or is_last) and writer.verdict() is not None:
             return  # its round has not even begun
-        self.land()
+        self.wait_for_copy()
         if self._may_be_held and (pin or is_last):
             self._await_release(writer)
-        if not writer.takes(self._stage.job_steps, pin, is_last):
+        if not writer.accepts_snapshot(self._stage.job_steps, pin, is_last):
             return
         if self.is_guarded and self._agreement.abandonment(self._stages.begun):
             self.probe()  # this rank may know the cause too
@@ -288,7 +294,7 @@ class Snapshots:
 
     @partial(STOPWATCH.timed, CHECKPOINT)
     @_without_gc()
-    def _start(self, pin: bool, owned: Owned, begun: float) -> bool:
+    def _start(self, pin: bool, owned: OptimizerTensors, begun: float) -> bool:
         """Start a copy in the background. Return False if the snapshot must block."""
         writer, metrics, step = self.writer, self._reporter.metrics, self._stage.job_steps
         assert writer is not None
@@ -296,7 +302,7 @@ class Snapshots:
         shared, own = self._capture()
         with self._room():
             draft = writer.draft(step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True)
-        if draft and self._reporter.queue and any_pinned(draft.arrays):
+        if draft and self._reporter.queue and has_pinned_tensor(draft.arrays):
             begun += self._drain()
         if draft is None:
             return False
@@ -325,7 +331,7 @@ class Snapshots:
                 self.interval.observe_stall(time.perf_counter() - begun)
         self._check(shared, own)
 
-    def _capture(self) -> tuple[dict[str, Any], OwnState]:
+    def _capture(self) -> tuple[dict[str, Any], RankLocalState]:
         shared, own = self._stage.capture()
         own.nonfinite_since = self._reporter.metrics.nonfinite_since if self._reporter.metrics else 0
         self.verifier.mark_snapshot(own)
@@ -334,7 +340,7 @@ class Snapshots:
             own.attached[INTERVAL] = self.interval.every
         return shared, own
 
-    def _check(self, shared: dict[str, Any], own: OwnState) -> None:
+    def _check(self, shared: dict[str, Any], own: RankLocalState) -> None:
         """Warn about what a snapshot has revealed."""
         stage, writer, shm = self._stage, self.writer, self._environment.shm
         assert writer is not None
@@ -363,12 +369,12 @@ class Snapshots:
                 return
         except OSError as error:
             failure = error
-        refusal = no_room(shm, writer.size, self._environment.place.local_world_size, failure)
+        refusal = no_capacity_error(shm, writer.size, self._environment.place.local_world_size, failure)
         writer.readmit()
         raise refusal
 
 
-def _commit(writer: SnapshotWriter, draft: Draft, metrics: Metrics, verifier: Verifier, nonfinite_since: int) -> None:
+def _commit(writer: SnapshotWriter, draft: SnapshotDraft, metrics: MetricPublisher, verifier: ResumeVerifier, nonfinite_since: int) -> None:
     """Commit a copy in its thread, unless metrics that arrived meanwhile contradict it."""
     metrics.settle_until(draft.header.step)  # a restart from this snapshot never reports these steps again
     verifier.store_sketches()

@@ -17,8 +17,8 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from keepstep.frameworks.base import Adapter
-from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.frameworks.base import FrameworkAdapter
+from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.sanitizing import cut_text
@@ -36,15 +36,15 @@ from keepstep.protocol.verification import (
     write_sketch,
 )
 from keepstep.reasons import EventReason
-from keepstep.state.arrays import is_a, is_number
-from keepstep.state.rank_local import OwnState
+from keepstep.state.arrays import is_number, isinstance_by_name
+from keepstep.state.rank_local import RankLocalState
 from keepstep.verification.nan_watch import NanWatch
 from keepstep.verification.sampling import LateSample
 from keepstep.verification.selection import select_from_state
-from keepstep.verification.sketch import Kind, Leaves, Selection, has_trained, unpack_sample
+from keepstep.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves, has_trained, unpack_sample
 
 if TYPE_CHECKING:
-    from keepstep.rank.stages.stage import Stage
+    from keepstep.rank.stages.stage import TrainingStage
 
 ORIGIN = "verification"  # name of the attached state
 MAX_METRICS = 4
@@ -55,7 +55,7 @@ NAN_STAGE = (
 
 
 @dataclass
-class _Base:
+class _BaseSample:
     """The sample at a snapshot. ``kept_steps``: of the snapshots whose sketches its own must not overwrite."""
 
     step: int
@@ -64,10 +64,10 @@ class _Base:
     has_sketch: bool = False
 
 
-class Verifier:
+class ResumeVerifier:
     """Serves one stage, and does nothing before ``begin``. ``sample_seconds``: what the newest sample has cost."""
 
-    def __init__(self, environment: RankConfig, framework: Adapter, stage: Stage, board: StatusPage | None) -> None:
+    def __init__(self, environment: RankConfig, framework: FrameworkAdapter, stage: TrainingStage, board: StatusPage | None) -> None:
         self._environment, self._framework, self._stage = environment, framework, stage
         self._place = environment.place
         self._job = os.environ.get("KEEPSTEP_JOB_ID", "")
@@ -75,12 +75,12 @@ class Verifier:
         self._origin: dict[str, Any] = {}  # of the restored state
         self._last: Verification | None = None
         self._expected: SketchFile | None = None  # of the step that will be repeated
-        self._selections: dict[str, Selection] = {}
+        self._selections: dict[str, LeafSelector] = {}
         self._problem = ""  # why the newest sample lacks something
         self._newest: LateSample | None = None  # of the current step
         self._is_in_lockstep = False  # all ranks sample now. Only then may we call a ``state_dict``, which may be a collective
-        self._base: _Base | None = None
-        self._arriving: deque[tuple[_Base, int, LateSample]] = deque()
+        self._base: _BaseSample | None = None
+        self._arriving: deque[tuple[_BaseSample, int, LateSample]] = deque()
         self._lock = threading.RLock()  # the thread of a background copy stores sketches too
         self._slots = [0] * RANK_SLOTS  # the base step in each
         self._pinned_step = 0
@@ -89,7 +89,7 @@ class Verifier:
         self._unchecked: deque[tuple[int, LateSample]] = deque()  # for NaN, with their steps
         self._earlier_nan_step = 0  # since which the stage before was NaN, until this one has sound weights
 
-    def begin(self, restored: OwnState | None) -> None:
+    def begin(self, restored: RankLocalState | None) -> None:
         """Ranks with roles train asynchronously, so no step can be repeated. A trial makes its own comparison, or measures."""
         self._is_active = self._environment.verifies and self._environment.role is None and self._environment.trial is None
         origin = restored.attached.get(ORIGIN) if restored else None
@@ -110,7 +110,7 @@ class Verifier:
     def _nan_since(self) -> int:
         return self._board.nan_since if self._board else 0
 
-    def mark_snapshot(self, own: OwnState) -> None:
+    def mark_snapshot(self, own: RankLocalState) -> None:
         """Add what ties a snapshot to its sketch."""
         if self._is_active:
             own.attached[ORIGIN] = {"job": self._job, "generation": self._place.generation, "last": str(self._last or "")}
@@ -154,7 +154,7 @@ class Verifier:
         step, sample = self._stage.job_steps, self._take_sample({})
         if self._base and not self._base.has_sketch:
             self._arriving.append((self._base, step, sample))
-        self._base = _Base(step, sample, {*held_steps, self._pinned_step})
+        self._base = _BaseSample(step, sample, {*held_steps, self._pinned_step})
         if is_pinned:
             self._pinned_step = step
 
@@ -207,9 +207,11 @@ class Verifier:
             self.sample_seconds = time.perf_counter() - begun
         return self._newest
 
-    def _select_leaves(self) -> Leaves:
+    def _select_leaves(self) -> SelectedLeaves:
         for name, part in self._stage.parts.items():
-            if name in self._stage.unsampled_parts or is_a(part, "torch.utils.data.DataLoader"):  # reading its state may start an epoch
+            if name in self._stage.unsampled_parts or isinstance_by_name(
+                part, "torch.utils.data.DataLoader"
+            ):  # reading its state may start an epoch
                 continue
             if name not in self._selections:
                 self._selections[name] = self._framework.choose_samples(name, part) or select_from_state
@@ -284,10 +286,10 @@ class Verifier:
         assert self._environment.shm is not None
         verdict = StepVerdict(self._place.generation, verification, step, cut_text(detail, MAX_DETAIL))
         with contextlib.suppress(OSError):  # then the coordinator reports that there is none
-            write_whole(NodeFiles(self._environment.shm).verification(self._place.rank), json.dumps(vars(verdict)).encode())
+            write_atomically(NodeFiles(self._environment.shm).verification(self._place.rank), json.dumps(vars(verdict)).encode())
 
 
-def _select_hints(metrics: Mapping[str, Any]) -> Leaves:
+def _select_hints(metrics: Mapping[str, Any]) -> SelectedLeaves:
     for name, value in islice(metrics.items(), MAX_METRICS):
         if is_number(value) or type(value) is getattr(sys.modules.get("torch"), "Tensor", None):
-            yield f"metric {name}", Kind.HINT, value
+            yield f"metric {name}", ReadingKind.HINT, value

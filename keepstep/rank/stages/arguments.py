@@ -11,10 +11,10 @@ RESUME_VARIABLE = "KEEPSTEP_RESUME_ARGUMENTS"  # those that ``restart.resume`` h
 
 def read_arguments() -> list[str]:
     """Return this interpreter's arguments, without those that KeepStep has added."""
-    return remove_added(sys.orig_argv[1:])
+    return remove_added_arguments(sys.orig_argv[1:])
 
 
-def remove_added(words: list[str]) -> list[str]:
+def remove_added_arguments(words: list[str]) -> list[str]:
     added = json.loads(os.environ.get(RESUME_VARIABLE, "[]"))
     for start in reversed(range(len(words))):
         end = start + len(added)

@@ -14,10 +14,10 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from keepstep.common.script_loops import read_surroundings
-from keepstep.common.user_code import Call, find_calls, is_installed
+from keepstep.common.user_code import UserFrame, find_calls, is_installed
 from keepstep.frameworks.site.sitecustomize import FOLDER_VARIABLE
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE
-from keepstep.rank.stages.arguments import read_arguments, remove_added
+from keepstep.rank.stages.arguments import read_arguments, remove_added_arguments
 from keepstep.state.stage_keys import StageKey, stable_words
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
@@ -28,7 +28,7 @@ _UNKEYED_IN_0_2 = frozenset({"steps", "step", "epoch"})  # its saved keys lack t
 
 
 @dataclass(frozen=True)
-class Caller:
+class StageCaller:
     """``label`` is for messages, such as "train.py:31, fold=2". ``loops`` has the (file, line) of each loop over stages.
 
     ``aliases`` maps the hashes that release 0.2 may have saved for this stage to those in ``key``. ``former`` has the place, loops
@@ -56,16 +56,16 @@ class Caller:
         return replace(saved, place=here.place, loops=self.key.loops and saved.loops)
 
 
-def find_caller() -> Caller:
+def find_caller() -> StageCaller:
     """Describe the place in the user's script that has led to this call."""
     calls = find_calls(with_trainer_caller=True)
     lines = [f"{os.path.basename(call.file)}:{call.line}" for call in calls]
     place, values, loops = _describe_place(calls)
     job = os.environ.get("KEEPSTEP_JOB_ID", "")
     if name := os.environ.get(NAME_VARIABLE, ""):
-        return Caller(StageKey(job, _hash(name), program=_hash(name), shell="named"), name, frozenset(loops))
+        return StageCaller(StageKey(job, _hash(name), program=_hash(name), shell="named"), name, frozenset(loops))
     argv = [word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))]  # all ranks need the same key
-    shell, variables = _shell()
+    shell, variables = _describe_shell()
     key = replace(
         place,
         job=job,
@@ -78,7 +78,7 @@ def find_caller() -> Caller:
     for former in _list_without_hooks(variables):
         aliases[_hash(stable_words([*former, *argv]))] = key.command
         aliases[_hash([former, argv, lines])] = key.details
-    return Caller(
+    return StageCaller(
         key,
         ", ".join([*lines[-1:], *(value for value in values[:4] if len(value) <= 60)]) or os.path.basename(sys.argv[0]),
         frozenset(loops),
@@ -88,7 +88,7 @@ def find_caller() -> Caller:
     )
 
 
-def _describe_place(calls: list[Call], unkeyed: frozenset[str] = frozenset()) -> tuple[StageKey, list[str], set[tuple[str, int]]]:
+def _describe_place(calls: list[UserFrame], unkeyed: frozenset[str] = frozenset()) -> tuple[StageKey, list[str], set[tuple[str, int]]]:
     """Return a key with only place, loops and sources, the values of these loops, and their (file, line)."""
     places, values, sources, loops = [], [], [], set()
     for call in calls:
@@ -127,20 +127,20 @@ def _program(words: list[str]) -> list[str]:
 
 
 def _values(variables: dict[str, Any], names: list[str]) -> list[str]:
-    return [f"{name}={text}" for name in names if (text := _text(variables.get(name), _DEPTH)) is not None]
+    return [f"{name}={text}" for name in names if (text := _stable_text(variables.get(name), _DEPTH)) is not None]
 
 
-def _text(value: Any, depth: int) -> str | None:
+def _stable_text(value: Any, depth: int) -> str | None:
     """Return the parts of a loop's value that are the same in every process, or None if there are none."""
     if isinstance(value, Number | str | PurePath):
         return str(value)
     if depth and isinstance(value, dict | list | tuple) and len(value) <= _ITEMS:
-        texts = [_text(item, depth - 1) for item in (value.items() if isinstance(value, dict) else value)]
+        texts = [_stable_text(item, depth - 1) for item in (value.items() if isinstance(value, dict) else value)]
         return f"({', '.join(filter(None, texts))})" if any(texts) else None
     return None
 
 
-def _shell() -> tuple[str, list[str]]:
+def _describe_shell() -> tuple[str, list[str]]:
     """Return (a hash of the job's command, the variables that it has given to this process). Both are empty if this is that command."""
     with contextlib.suppress(OSError):
         if hasattr(os, "getsid") and (rank := os.getsid(0)) != os.getpid():
@@ -148,7 +148,7 @@ def _shell() -> tuple[str, list[str]]:
             added = set() if is_fork else set(_read("self", "environ")) - set(_read(rank, "environ"))
             if LAUNCH_VARIABLE in os.environ and (tmp := os.environ.get("TMPDIR")):  # the tool's imports name caches on this node
                 added = {entry for entry in added if tmp not in entry}
-            return _hash(remove_added(_read(rank, "cmdline"))), sorted(
+            return _hash(remove_added_arguments(_read(rank, "cmdline"))), sorted(
                 entry for entry in added if entry.partition("=")[0] not in _SET_BY_SHELLS
             )
     return "", []

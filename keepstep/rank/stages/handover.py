@@ -12,16 +12,16 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.compat import StrEnum
-from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.state.stage_keys import StageKey
 
 POLL_S = 0.005
-UNSAVED = -1  # stands in ``Handover.used`` for a stage that was abandoned before its first snapshot
+UNSAVED = -1  # stands in ``StageHandover.used`` for a stage that was abandoned before its first snapshot
 _ONE_RANK = 1 << 48  # one counter has the number of ranks in its high bits, and the sum of their steps below
 
 
-class Outcome(StrEnum):
+class StageOutcome(StrEnum):
     """Of the newest stage."""
 
     NONE = "none"  # no stage has begun
@@ -31,10 +31,10 @@ class Outcome(StrEnum):
 
 
 @dataclass
-class Handover:
+class StageHandover:
     generation: int
     started_at: float  # of the rank, in Unix seconds
-    outcome: Outcome = Outcome.NONE
+    outcome: StageOutcome = StageOutcome.NONE
     step: int = 0  # the job's step when the newest stage ended
     # The job's step of the snapshot with the newest state of all stages, and of the one to use if ranks differ. 0: the restored state.
     snapshot: int = 0
@@ -49,7 +49,7 @@ class Handover:
 
     def write(self, shm: Path, rank: int) -> None:
         """Raises OSError."""
-        write_whole(NodeFiles(shm).stages(rank), json.dumps(asdict(self)).encode())
+        write_atomically(NodeFiles(shm).stages(rank), json.dumps(asdict(self)).encode())
 
     def agree_on_snapshot(self, store: Any, world_size: int) -> None:
         """Take the fallback unless all ranks have the same snapshot. A script may change the model on one rank after its last step."""
@@ -89,10 +89,10 @@ def _raise_to(store: Any, key: str, step: int) -> int:
     return found
 
 
-def read_handover(shm: Path, rank: int, generation: int) -> Handover | None:
+def read_handover(shm: Path, rank: int, generation: int) -> StageHandover | None:
     """Return None if no stage of this rank has begun in this generation."""
     with contextlib.suppress(FileNotFoundError):
-        handover = Handover(**json.loads(NodeFiles(shm).stages(rank).read_text()))
+        handover = StageHandover(**json.loads(NodeFiles(shm).stages(rank).read_text()))
         if handover.generation == generation:
             return handover
     return None
@@ -111,8 +111,8 @@ def _finished_path(shm: Path, key: StageKey) -> Path:
     return NodeFiles(shm).finished_stage(f"{key.details or key.command}-{key.loops}")
 
 
-def hold(shm: Path, staged: str) -> None:
-    """Link a staged checkpoint into a folder that lasts until ``release``.
+def hold_checkpoint(shm: Path, staged: str) -> None:
+    """Link a staged checkpoint into a folder that lasts until ``release_checkpoints``.
 
     The agent frees the original once the newest stage is restored. If that has nothing left to train, the next one needs it too."""
     held = NodeFiles(shm).held(staged)
@@ -123,6 +123,6 @@ def hold(shm: Path, staged: str) -> None:
                 os.link(file, held / file.name)
 
 
-def release(shm: Path) -> None:
+def release_checkpoints(shm: Path) -> None:
     for held in shm.glob(NodeFiles(shm).held("*").name):
         shutil.rmtree(held, ignore_errors=True)

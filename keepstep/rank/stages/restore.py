@@ -9,11 +9,11 @@ from typing import Any
 
 from keepstep.common.progress import PROGRESS
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.rank_config import RankConfig, RestoreFrom
-from keepstep.snapshot.reading.reader import Restored, open_copies, open_snapshot
-from keepstep.snapshot.reading.resize_summary import Sample
-from keepstep.state.elastic import adapt
-from keepstep.state.saved_stages import SavedStage, unpack
+from keepstep.protocol.rank_config import RankConfig, RestoreConfig
+from keepstep.snapshot.reading.reader import RestoredState, open_copies, open_snapshot
+from keepstep.snapshot.reading.resize_summary import OldRankSample
+from keepstep.state.elastic import adapt_local_state
+from keepstep.state.saved_stages import SavedStage, unpack_stages
 from keepstep.state.tree import StateError, StateUnavailable
 
 _WAITS = "Although the script says elastic=True, this job will wait for a lost node instead of shrinking: {problem}. To let it shrink, use"
@@ -21,7 +21,7 @@ KEEPS_SIZE = f"{_WAITS} data = keepstep.data.Batches(len(dataset), batch_size) a
 FIXED_SHARDS = f"{_WAITS} fully_shard"
 
 
-def indivisible(parts: Mapping[str, Any]) -> str | None:
+def find_indivisible_part(parts: Mapping[str, Any]) -> str | None:
     """Describe the first part that is or holds a position among one rank's samples. Return None if there is none."""
     data = sys.modules.get("torch.utils.data")
     if data is None:
@@ -34,7 +34,7 @@ def indivisible(parts: Mapping[str, Any]) -> str | None:
     return None
 
 
-def read_state(environment: RankConfig, begin: RestoreFrom) -> Restored:
+def read_state(environment: RankConfig, begin: RestoreConfig) -> RestoredState:
     """Raises StateUnavailable."""
     assert environment.shm is not None
     place = environment.place
@@ -48,10 +48,10 @@ def read_state(environment: RankConfig, begin: RestoreFrom) -> Restored:
         raise StateUnavailable(f"restore: cannot read the state of step {begin.step}: {error}") from error
 
 
-def stages_of(environment: RankConfig, state: Restored, elastic: bool) -> tuple[list[SavedStage], int]:
+def unpack_rank_stages(environment: RankConfig, state: RestoredState, elastic: bool) -> tuple[list[SavedStage], int]:
     """Return (this rank's state of each stage, the index of the stage that saved them). Raises StateError."""
     if not state.ranks:
-        return unpack(state.step, state.shared, state.own)
+        return unpack_stages(state.step, state.shared, state.own)
     before, rank, world_size = len(state.ranks), environment.place.rank, environment.place.world_size
     if not elastic:
         raise StateError(
@@ -59,7 +59,7 @@ def stages_of(environment: RankConfig, state: Restored, elastic: bool) -> tuple[
             f"Run it with {before} ranks, or call run.restore(..., elastic=True)"
         )
     try:
-        stages, current = resized(state, rank, world_size)
+        stages, current = resize_stages(state, rank, world_size)
     except StateError as error:
         raise StateError(f"restore: cannot resume step {state.step} of {before} ranks with {world_size}: {error}") from error
     if rank == min(before, world_size - 1):  # the first rank that may reseed generators
@@ -69,20 +69,20 @@ def stages_of(environment: RankConfig, state: Restored, elastic: bool) -> tuple[
     return stages, current
 
 
-def resized(state: Restored, rank: int, world_size: int) -> tuple[list[SavedStage], int]:
-    """Return the result of ``stages_of`` for a state that another number of ranks saved. Raises StateError."""
+def resize_stages(state: RestoredState, rank: int, world_size: int) -> tuple[list[SavedStage], int]:
+    """Return the result of ``unpack_rank_stages`` for a state that another number of ranks saved. Raises StateError."""
     assert state.ranks is not None
-    sample = Sample(state.ranks.summaries(), rank, world_size)
+    sample = OldRankSample(state.ranks.summaries(), rank, world_size)
     trees: dict[int, Any] = {}
     while len(trees) < len(sample.ranks):  # in growing batches, so that state that differs on all ranks is refused early
         trees = state.ranks.trees(sample.ranks[: 3 + 2 * len(trees)])
-        lists, currents = zip(*(unpack(state.step, state.shared, own) for own in trees.values()), strict=True)
-        stages = [_adapted(dict(zip(trees, each, strict=True)), len(state.ranks), rank) for each in zip(*lists, strict=True)]
+        lists, currents = zip(*(unpack_stages(state.step, state.shared, own) for own in trees.values()), strict=True)
+        stages = [_adapt_stage(dict(zip(trees, each, strict=True)), len(state.ranks), rank) for each in zip(*lists, strict=True)]
     sample.complete([stage.own.parts for stage in stages], trees, state.ranks.holder)
     return stages, currents[0]
 
 
-def _adapted(by_rank: dict[int, SavedStage], saved_by: int, rank: int) -> SavedStage:
+def _adapt_stage(by_rank: dict[int, SavedStage], saved_by: int, rank: int) -> SavedStage:
     stage = by_rank[rank % saved_by]
-    own, reseed = adapt({old: each.own for old, each in by_rank.items()}, saved_by, rank, stage.generators)
+    own, reseed = adapt_local_state({old: each.own for old, each in by_rank.items()}, saved_by, rank, stage.generators)
     return replace(stage, own=replace(own, elastic=True), reseed=reseed)

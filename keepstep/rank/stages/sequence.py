@@ -9,17 +9,17 @@ from dataclasses import astuple, replace
 from typing import Any
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.rank_config import RankConfig, RestoreFrom
+from keepstep.protocol.rank_config import RankConfig, RestoreConfig
 from keepstep.protocol.report import Source
-from keepstep.rank.stages.caller import NAME_VARIABLE, Caller, find_caller
-from keepstep.rank.stages.handover import UNSAVED, Handover, Outcome, has_finished, hold, note_finished, read_handover
-from keepstep.rank.stages.restore import read_state, stages_of
+from keepstep.rank.stages.caller import NAME_VARIABLE, StageCaller, find_caller
+from keepstep.rank.stages.handover import UNSAVED, StageHandover, StageOutcome, has_finished, hold_checkpoint, note_finished, read_handover
+from keepstep.rank.stages.restore import read_state, unpack_rank_stages
 from keepstep.reasons import EventReason
-from keepstep.snapshot.reading.reader import Restored
+from keepstep.snapshot.reading.reader import RestoredState
 from keepstep.state.parts import is_generator
-from keepstep.state.rank_local import OwnState
-from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage, pack, unpack
-from keepstep.state.stage_hyperparameters import Hyperparameters, find_differences
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage, pack_stages, unpack_stages
+from keepstep.state.stage_hyperparameters import HyperparameterHashes, find_differences
 from keepstep.state.stage_keys import StageKey, find_stage, guess_stage, has_same_origin
 from keepstep.state.tree import StateError, StateUnavailable
 
@@ -77,31 +77,31 @@ def read_pending_keys(environment: RankConfig) -> list[StageKey]:
         return []
     handover = read_handover(environment.shm, environment.place.rank, environment.place.generation)
     if handover is None or handover.restored is None:
-        return Stages.take_over_or_exit(environment, 0.0, None, lambda *_: None).read_keys()
+        return StageSequence.take_over_or_exit(environment, 0.0, None, lambda *_: None).read_keys()
     return [StageKey(*fields) for index, (fields, _) in enumerate(handover.restored) if index not in handover.used]
 
 
-class Stages:
+class StageSequence:
     """The sequence of a rank's trainings, which may span several processes.
 
-    ``store`` is the adapter's, and ``warn`` is ``Reporter.warn``."""
+    ``store`` is the adapter's, and ``warn`` is ``RankReporter.warn``."""
 
-    def __init__(self, environment: RankConfig, handover: Handover, store: Any, warn: Callable[[EventReason, str, str], None]) -> None:
+    def __init__(self, environment: RankConfig, handover: StageHandover, store: Any, warn: Callable[[EventReason, str, str], None]) -> None:
         self._environment, self._store, self._warn = environment, store, warn
         self._handover = handover
-        self._restored: Restored | None = None  # read early, for ``expected_steps``
+        self._restored: RestoredState | None = None  # read early, for ``expected_steps``
         self._all: list[SavedStage] = []  # the current one has no state here
         self._current = 0
         self._saved_last = True  # the state that this stage began with was saved by this stage
         self._is_resized = False  # another number of ranks saved that state
-        self.caller = Caller(StageKey(""), "", frozenset())
-        self.upcoming = Hyperparameters()  # of the next stage; its trainer sets them
-        self.is_automatic = False  # the current stage; see ``Hyperparameters``
+        self.caller = StageCaller(StageKey(""), "", frozenset())
+        self.upcoming = HyperparameterHashes()  # of the next stage; its trainer sets them
+        self.is_automatic = False  # the current stage; see ``HyperparameterHashes``
 
     @classmethod
     def take_over_or_exit(
         cls, environment: RankConfig, started_at: float, store: Any, warn: Callable[[EventReason, str, str], None]
-    ) -> Stages:
+    ) -> StageSequence:
         """Continue where this rank's previous process has left off, if there was one.
 
         ``started_at`` tells this start of the rank from others.
@@ -110,8 +110,8 @@ class Stages:
         place = environment.place
         handover = read_handover(shm, place.rank, place.generation) if shm else None
         if handover is None or handover.started_at != started_at:
-            handover = Handover(place.generation, started_at)
-        if handover.outcome == Outcome.OPEN:
+            handover = StageHandover(place.generation, started_at)
+        if handover.outcome == StageOutcome.OPEN:
             raise StateError(BROKEN_OFF)
         stages = cls(environment, handover, store, warn)
         stages._leave_if_stopped()
@@ -186,7 +186,7 @@ class Stages:
     def _peek(self) -> tuple[list[SavedStage], int]:
         assert self._environment.restore is not None
         state = self._read_restored(self._environment.restore)
-        return unpack(state.step, state.shared, self._find_own(state))
+        return unpack_stages(state.step, state.shared, self._find_own(state))
 
     @contextlib.contextmanager
     def begin(self, parts: Mapping[str, Any], elastic: bool) -> Iterator[SavedStage | None]:
@@ -213,11 +213,11 @@ class Stages:
         stages, last = self._read(elastic)
         keys = [stage.key for stage in stages]
         index, is_guess = self._find(self.caller, keys, keys)
-        self.is_automatic, self.upcoming = self.upcoming.is_automatic, Hyperparameters()
+        self.is_automatic, self.upcoming = self.upcoming.is_automatic, HyperparameterHashes()
         saved = None if index is None else stages[index].loaded(parts=False)
         self._current, self._saved_last = len(stages) if index is None else index, index in (None, last)
         generators = [name for name, part in parts.items() if is_generator(part)]
-        mine = SavedStage(self.caller.key, saved.steps if saved else 0, generators, {}, OwnState(), bool(saved and saved.finished))
+        mine = SavedStage(self.caller.key, saved.steps if saved else 0, generators, {}, RankLocalState(), bool(saved and saved.finished))
         self._all = [*stages[: self._current], mine, *stages[self._current + 1 :]]
         handover.used.append(self._current)
         if handover.failed_label:
@@ -228,7 +228,7 @@ class Stages:
             self._check_new_trial()
         if self._saved_last or not self._is_resized:  # else they are large, and this stage will hardly save them
             self._all = [stage.loaded() for stage in self._all]
-        self._write(Outcome.OPEN)
+        self._write(StageOutcome.OPEN)
         if saved is not None and (names := set(saved.shared) | set(saved.own.parts)) != set(parts):
             raise StateError(
                 f"restore: step {saved.steps} has the parts {sorted(names)}, but the script passes {sorted(parts)}. Pass the same parts"
@@ -238,7 +238,7 @@ class Stages:
         self._announce(saved)
         return saved
 
-    def _find_caller(self) -> Caller:
+    def _find_caller(self) -> StageCaller:
         caller = find_caller()
         if not caller.key.place:  # its name says which training it is
             return caller
@@ -293,15 +293,15 @@ class Stages:
         if self._all and self._all[self._current].finished:
             self._say(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
 
-    def pack(self, shared: dict[str, Any], own: OwnState, steps: int) -> tuple[dict[str, Any], dict[str, Any]]:
+    def pack(self, shared: dict[str, Any], own: RankLocalState, steps: int) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the trees of a snapshot, from those of the current stage after its step ``steps``."""
         stages, mine = self._all.copy(), self._all[self._current]
         stages[self._current] = SavedStage(mine.key, steps, mine.generators, shared, own)
-        return pack(stages, self._current)
+        return pack_stages(stages, self._current)
 
     def end(self, job_steps: int, regular: int, last: int, stopped: bool, agreed: int | None) -> None:
         """End the current stage. ``regular`` and ``last`` are the job's steps of its snapshots: the last one that its loop took, and the
-        one with its final state. 0: there is none. ``agreed``: see ``Handover``."""
+        one with its final state. 0: there is none. ``agreed``: see ``StageHandover``."""
         handover, shm = self._handover, self._environment.shm
         if job_steps > handover.step and self._all:
             handover.fallback, handover.snapshot = regular or handover.snapshot, last or handover.snapshot
@@ -316,7 +316,7 @@ class Stages:
         if self._all and stopped:
             handover.stopped_from = handover.step
         handover.step, self._all, self._saved_last = job_steps, [], True
-        self._write(Outcome.STOPPED if stopped else Outcome.FINISHED)
+        self._write(StageOutcome.STOPPED if stopped else StageOutcome.FINISHED)
 
     def note_failure(self) -> None:
         """Make the next stage warn that the current one has failed. Call it before ``abandon``."""
@@ -332,9 +332,9 @@ class Stages:
         elif not self.restored_steps:
             handover.used[-1] = UNSAVED
         handover.step, self._all, self._saved_last = job_steps, [], True
-        self._write(Outcome.FINISHED)
+        self._write(StageOutcome.FINISHED)
 
-    def _find(self, caller: Caller, keys: list[StageKey], saved: list[StageKey]) -> tuple[int | None, bool]:
+    def _find(self, caller: StageCaller, keys: list[StageKey], saved: list[StageKey]) -> tuple[int | None, bool]:
         """Return (the index that ``caller`` continues or None, whether that is a guess). ``keys`` stand for ``saved`` in comparisons."""
         keys = [caller.update_key(key) for key in keys]
         if (index := find_stage(caller.key, keys, self._handover.used)) is not None:
@@ -344,20 +344,20 @@ class Stages:
         index = guess_stage(caller.key, keys, self._handover.used)
         return (index, True) if index == len(keys) - 1 and not self._has_finished(saved[-1]) else (None, False)
 
-    def _find_own(self, state: Restored) -> Any:
+    def _find_own(self, state: RestoredState) -> Any:
         return state.ranks[self._environment.place.rank % len(state.ranks)] if state.ranks else state.own
 
     def _has_finished(self, key: StageKey) -> bool:
         return self._environment.shm is not None and has_finished(self._environment.shm, key)
 
     def _leave_if_stopped(self) -> None:
-        if self._handover.outcome == Outcome.STOPPED:
+        if self._handover.outcome == StageOutcome.STOPPED:
             raise SystemExit(0)  # the next stage would build on a half-trained one
 
     def _read(self, elastic: bool) -> tuple[list[SavedStage], int | None]:
         """Return the newest state of all stages, and the index of the one that saved it."""
         handover, begin = self._handover, self._environment.restore
-        if handover.outcome == Outcome.FINISHED and self._environment.place.world_size > 1:
+        if handover.outcome == StageOutcome.FINISHED and self._environment.place.world_size > 1:
             handover.agree_on_snapshot(self._store, self._environment.place.world_size)
         if handover.snapshot:
             state = self._read_handed_over(handover.snapshot)
@@ -368,7 +368,7 @@ class Stages:
             return [], None
         self._restored, handover.step = None, max(handover.step, state.step)
         self._is_resized = bool(state.ranks)
-        stages, last = stages_of(self._environment, state, elastic)
+        stages, last = unpack_rank_stages(self._environment, state, elastic)
         place = self._environment.place
         if place.rank == 0 and len(state.ranks or ()) > place.world_size and any(stage.own.has_own_replica for stage in stages):
             self._warn(EventReason.STATE_CHANGED, DROPS_REPLICAS, DROPS_REPLICAS.format(step=state.step, count=place.world_size))
@@ -381,22 +381,22 @@ class Stages:
         stages[last] = replace(stages[last], finished=handover.trained_to == state.step)
         return stages, last
 
-    def _read_restored(self, begin: RestoreFrom) -> Restored:
+    def _read_restored(self, begin: RestoreConfig) -> RestoredState:
         if self._restored is None:
             assert self._environment.shm is not None
             while NodeFiles(self._environment.shm).restore_pending().exists():  # if the state cannot be had, the agent ends this rank
                 time.sleep(PENDING_POLL_S)
             if begin.staged:
-                hold(self._environment.shm, begin.staged)
+                hold_checkpoint(self._environment.shm, begin.staged)
             self._restored = read_state(self._environment, begin)
         return self._restored
 
-    def _read_handed_over(self, step: int) -> Restored:
+    def _read_handed_over(self, step: int) -> RestoredState:
         """Read a snapshot of this generation. Each rank of the node holds a share of it."""
         shm, place = self._environment.shm, self._environment.place
         assert shm is not None
         self._handover.wait_for_node(shm, place)
-        return read_state(self._environment, RestoreFrom(step, Source.MEMORY, None))
+        return read_state(self._environment, RestoreConfig(step, Source.MEMORY, None))
 
     def _remember(self, stages: list[SavedStage]) -> None:
         self._handover.restored = [(list(astuple(stage.key)), stage.steps) for stage in stages]
@@ -419,7 +419,7 @@ class Stages:
     def _describe(self, text: str) -> str:
         return text.format(number=self.number, label=self.caller.label, step=self.job_steps, steps=self._all[self._current].steps)
 
-    def _write(self, outcome: Outcome) -> None:
+    def _write(self, outcome: StageOutcome) -> None:
         self._handover.outcome = outcome
         if self._environment.shm is not None:
             with contextlib.suppress(OSError):  # full shared memory must not end training; the next snapshot reports it

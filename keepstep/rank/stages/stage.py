@@ -9,21 +9,21 @@ from typing import Any, Protocol
 
 from keepstep.common.script_loops import find_step_loops
 from keepstep.common.user_code import find_calls
-from keepstep.dataloading.epoch_ends import EpochEnds
-from keepstep.dataloading.sources import PREFETCHING, Feeds
-from keepstep.diagnostics.unsaved_state import Watch
-from keepstep.frameworks.base import Adapter, StepListener
-from keepstep.rank.reporting.reporter import Reporter
-from keepstep.rank.stages.sequence import Stages
+from keepstep.dataloading.epoch_ends import EpochEndTracker
+from keepstep.dataloading.sources import PREFETCHING, BatchTrackerGroup
+from keepstep.diagnostics.unsaved_state import UnsavedStateWatch
+from keepstep.frameworks.base import FrameworkAdapter, StepListener
+from keepstep.rank.reporting.reporter import RankReporter
+from keepstep.rank.stages.sequence import StageSequence
 from keepstep.rank.stages.weights_watch import WeightsWatch
 from keepstep.rank.stages.window_watch import WindowWatch
 from keepstep.reasons import EventReason
-from keepstep.state.hyperparameters import Settings
-from keepstep.state.in_place import Originals
-from keepstep.state.model_files import SOURCES, Move, location
-from keepstep.state.parts import refill, replaces
+from keepstep.state.hyperparameters import PartHyperparameters
+from keepstep.state.in_place import OriginalArrays
+from keepstep.state.model_files import SOURCES, FolderRelocation, current_folders
+from keepstep.state.parts import is_new_state, refill_container
 from keepstep.state.pickle_guard import restrict_pickle
-from keepstep.state.rank_local import OwnState
+from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_stages import HYPERPARAMETERS, SOURCE_FOLDERS, SavedStage
 
 CHANGED = (
@@ -54,19 +54,21 @@ class StepHook(Protocol):
     def step_finished(self) -> None: ...
 
 
-class Stage:
+class TrainingStage:
     """One training, from before its ``run.restore`` to its end. ``job_steps`` counts the finished steps of all stages.
 
     Nothing that a stage holds may refer back to it. Otherwise its model would stay in memory while the next stage builds its own."""
 
-    def __init__(self, framework: Adapter, stages: Stages, reporter: Reporter, job_steps: int) -> None:
+    def __init__(self, framework: FrameworkAdapter, stages: StageSequence, reporter: RankReporter, job_steps: int) -> None:
         self._framework, self._stages, self._warn = framework, stages, reporter.warn
         self._warn_unsaved = partial(self._warn, EventReason.STATE_NOT_SAVED)
         self.job_steps = job_steps
         self.steps_elsewhere: int | None = None  # of the other stages; None until this one begins
         self.stepped = False  # in this process
         self.step_ended: float | None = None  # seconds of ``perf_counter``
-        self.asked_step = False  # the script has read ``run.steps`` before ``run.restore``. Our own code reads ``Stage.steps`` there
+        self.asked_step = (
+            False  # the script has read ``run.steps`` before ``run.restore``. Our own code reads ``TrainingStage.steps`` there
+        )
         self.elastic = False
         self.memory: dict[str, Any] = {}  # for trainers; not saved
         self.unsampled_parts: Collection[str] = ()  # too slow to read for a sketch
@@ -74,14 +76,14 @@ class Stage:
         self._restored_attached: dict[str, Any] = {}  # dropped at the first step
         self._parts: dict[str, Any] | None = None
         self._in_place: dict[str, Any] = {}  # plain parts that the script has never replaced
-        self._originals = Originals({})
+        self._originals = OriginalArrays({})
         self._structure: dict[str, dict[str, Any]] = {}  # result of Adapter.structure
         self._listeners: list[StepListener] = []
-        self.settings = Settings({})
+        self.settings = PartHyperparameters({})
         self.weights = WeightsWatch({})
-        self.watch: Watch | None = None
-        self.feeds = Feeds(self._warn_unsaved)
-        self.epoch_ends = EpochEnds({}, 1)
+        self.watch: UnsavedStateWatch | None = None
+        self.feeds = BatchTrackerGroup(self._warn_unsaved)
+        self.epoch_ends = EpochEndTracker({}, 1)
         self.window = WindowWatch(framework, {}, self._warn_unsaved)
         self._hooks = self._list_hooks()
 
@@ -115,7 +117,7 @@ class Stage:
         """Load the saved state into the parts, and return it if there is one. Raises StateError."""
         parts = given
         with self._stages.begin(given, elastic) as saved:
-            self._originals = originals = Originals(given)
+            self._originals = originals = OriginalArrays(given)
             SOURCES.folders = saved.own.attached.get(SOURCE_FOLDERS) if saved else None
             if saved is not None:
                 saved.own.replaced = originals.guess_replaced(given, saved.own.attached.get("in_place") or ()) | saved.own.replaced
@@ -140,13 +142,13 @@ class Stage:
 
     def watch_script(self, world_size: int) -> None:
         """Look out for state that is not saved, and for the ends of epochs."""
-        self.watch = Watch(self._framework, self._warn_unsaved, self.steps, self._in_place)
-        self.epoch_ends = EpochEnds(self.parts, world_size)
+        self.watch = UnsavedStateWatch(self._framework, self._warn_unsaved, self.steps, self._in_place)
+        self.epoch_ends = EpochEndTracker(self.parts, world_size)
         self._hooks = self._list_hooks()
 
     def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Give the restored parts the settings that the user has changed, and fetch the best model from an earlier folder."""
-        move = Move(self.attach("location", partial(dict, location())) or location())
+        move = FolderRelocation(self.attach("location", partial(dict, current_folders())) or current_folders())
         move.copy_best_files()
         record = self.attach("settings", self.settings.state)
         if not (self.asked_step and move.is_same_job):  # such a script may build its parts differently for each step
@@ -157,7 +159,7 @@ class Stage:
     def _refill(self, given: dict[str, Any], restored: dict[str, Any]) -> dict[str, Any]:
         """Put restored values into the lists and dicts that the script changes in place. Return the parts."""
         names = (self._restored_attached.get("in_place") or ()) if self.steps else given
-        self._in_place = {name: given[name] for name in names if refill(given[name], restored[name])}
+        self._in_place = {name: given[name] for name in names if refill_container(given[name], restored[name])}
         self.attach("in_place", partial(list, self._in_place))
         return restored | self._in_place
 
@@ -180,7 +182,7 @@ class Stage:
 
     def take_parts(self, values: dict[str, Any]) -> dict[str, Any]:
         """Remove the new parts from the arguments of ``run.step``. Return them once the framework has computed the step."""
-        fresh = {name: values.pop(name) for name, part in self.parts.items() if name in values and replaces(values[name], part)}
+        fresh = {name: values.pop(name) for name, part in self.parts.items() if name in values and is_new_state(values[name], part)}
         warning = self._framework.wait_for_step(self.parts | fresh, fresh)
         if warning:
             reason, text = warning
@@ -200,7 +202,7 @@ class Stage:
     def check_loops(self, generation: int) -> None:
         """Warn about loops that a restart gets wrong. Call it before the first ``count_step``."""
         if self.watch is None or self.watch.owners is not None:  # a callback counts a step only after the end of its epoch
-            self.epoch_ends = EpochEnds({}, 1)
+            self.epoch_ends = EpochEndTracker({}, 1)
             self._hooks = self._list_hooks()
             return
         try:
@@ -241,7 +243,7 @@ class Stage:
 
     # -- saving
 
-    def capture(self) -> tuple[dict[str, Any], OwnState]:
+    def capture(self) -> tuple[dict[str, Any], RankLocalState]:
         """Return the state that all ranks share, and this rank's own."""
         assert self._parts is not None
         shared, own = self._framework.capture(self._parts)
@@ -252,7 +254,7 @@ class Stage:
 
     def warn_if_structure_changed(self) -> None:
         structure = self._framework.structure(self._parts or {})
-        if found := "; ".join(differences(self._structure, structure)):
+        if found := "; ".join(describe_differences(self._structure, structure)):
             self._warn(EventReason.STATE_CHANGED, found, CHANGED.format(found=found, step=self.steps))
         self._structure = structure
 
@@ -284,7 +286,7 @@ class Stage:
         self._structure = self._framework.structure(self.parts)
 
 
-def differences(before: Mapping[str, Mapping[str, Any]], now: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def describe_differences(before: Mapping[str, Mapping[str, Any]], now: Mapping[str, Mapping[str, Any]]) -> list[str]:
     """Describe each part that gained, lost or resized items. A size of None means not known yet."""
     found = []
     for part, new in now.items():
@@ -292,9 +294,9 @@ def differences(before: Mapping[str, Mapping[str, Any]], now: Mapping[str, Mappi
         resized = [key for key in new if key in old and old[key] is not None and old[key] != new[key]]
         for verb, keys in (("gained", [k for k in new if k not in old]), ("lost", [k for k in old if k not in new]), ("resized", resized)):
             if keys:
-                found.append(f"{part} {verb} {_some(keys)}")
+                found.append(f"{part} {verb} {_abbreviate_keys(keys)}")
     return found
 
 
-def _some(keys: Sequence[str]) -> str:
+def _abbreviate_keys(keys: Sequence[str]) -> str:
     return keys[0] if len(keys) == 1 else f"{keys[0]} and {len(keys) - 1} more"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from keepstep.frameworks.base import Adapter
+from keepstep.frameworks.base import FrameworkAdapter
 
 LONGEST_WINDOW = 1024  # steps that we expect at most in an accumulation window
 NEVER_CLOSES = (
@@ -20,7 +20,7 @@ class WindowWatch:
 
     ``parts`` is the stage's own dict, which changes in place. ``warn`` takes a key and a text."""
 
-    def __init__(self, framework: Adapter, parts: dict[str, Any], warn: Callable[[str, str], None]) -> None:
+    def __init__(self, framework: FrameworkAdapter, parts: dict[str, Any], warn: Callable[[str, str], None]) -> None:
         self._framework = framework
         self._parts = parts
         self._warn = warn

@@ -18,9 +18,9 @@ from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 
-from keepstep.snapshot.async_copy.mutation_guard import Steady
-from keepstep.snapshot.transfer.device_to_host import SideDownload
-from keepstep.snapshot.writing.draft import Draft
+from keepstep.snapshot.async_copy.mutation_guard import MutationGuard
+from keepstep.snapshot.transfer.device_to_host import SideStreamCopy
+from keepstep.snapshot.writing.draft import SnapshotDraft
 
 SLOWEST_WRITE = 1e9  # bytes per second
 HEAD_START_S = 0.001  # for ``run.step`` to return, before the thread competes for its core and the GIL
@@ -52,17 +52,17 @@ class CopyThread(threading.Thread):
             ended.set()
 
 
-class Flight:
+class AsyncCopy:
     """Create it on the training thread, under ``no_grad``. Raises RuntimeError if the device has no room for it.
 
     The thread calls ``commit`` for a good copy. Otherwise it sets ``changed`` to the path of a tensor, or ``error``. ``stall_s`` is the
     time that training has lost on the host, and ``backlog_s`` the time that the host has waited for the device."""
 
-    def __init__(self, draft: Draft, steady: Steady, commit: Callable[[], None], thread: CopyThread) -> None:
+    def __init__(self, draft: SnapshotDraft, steady: MutationGuard, commit: Callable[[], None], thread: CopyThread) -> None:
         self.draft, self._commit, self._thread = draft, commit, thread
-        self._steady: Steady | None = steady
+        self._steady: MutationGuard | None = steady
         self._arrays, draft.arrays = steady.with_clones(draft.arrays), []
-        self.download = SideDownload(draft.devices) if draft.devices else None
+        self.download = SideStreamCopy(draft.devices) if draft.devices else None
         self.changed: str | None = None
         self.error: BaseException | None = None
         self.stall_s = self.backlog_s = 0.0
@@ -120,13 +120,13 @@ class Flight:
 
     # -- the thread
 
-    def _run(self, steady: Steady, trainer: int) -> None:
+    def _run(self, steady: MutationGuard, trainer: int) -> None:
         try:
             time.sleep(HEAD_START_S)
-            delayed_s, used_s = _waited_for_a_core(trainer), time.thread_time()
+            delayed_s, used_s = _run_queue_seconds(trainer), time.thread_time()
             with sys.modules["torch"].no_grad():
                 is_whole = self._copy(steady)
-            self.stall_s += min(_waited_for_a_core(trainer) - delayed_s, time.thread_time() - used_s)
+            self.stall_s += min(_run_queue_seconds(trainer) - delayed_s, time.thread_time() - used_s)
             if is_whole and self.changed is None:
                 self._commit()
         except BaseException as error:  # the training thread reports it, and would otherwise wait for ever
@@ -135,7 +135,7 @@ class Flight:
             self._arrays, self._steady = [], None
             self._released.set()
 
-    def _copy(self, steady: Steady) -> bool:
+    def _copy(self, steady: MutationGuard) -> bool:
         """Fill the slot, and look for changes. Return False if it gave up."""
         draft, arrays, download, split = self.draft, self._arrays, self.download, steady.split
         if download:
@@ -167,7 +167,7 @@ class Flight:
         return True
 
 
-def _waited_for_a_core(thread: int) -> float:
+def _run_queue_seconds(thread: int) -> float:
     """Return the seconds that a thread could have run but had no core, or 0 if the kernel does not say."""
     with contextlib.suppress(OSError, IndexError, ValueError):
         return int(Path(f"/proc/self/task/{thread}/schedstat").read_text().split()[1]) / 1e9

@@ -9,14 +9,14 @@ from concurrent.futures import ThreadPoolExecutor
 from operator import eq
 from typing import Any, NamedTuple
 
-from keepstep.snapshot.async_copy.tensor_probe import Probe
+from keepstep.snapshot.async_copy.tensor_probe import TensorProbe
 from keepstep.state.tree import LeafSpec
 
 CLONED_SHARE = 1 / 8  # of the steady bytes; clones take time, and memory on the device
 CLONED_BYTES = (1 << 20, 256 << 20)  # always allowed, and never exceeded
 
 
-class Owned(NamedTuple):
+class OptimizerTensors(NamedTuple):
     """Plain ``tensors`` with their ``addresses``. The owner of each is the parameter or moment that it is, or that it is inside of."""
 
     owners: list[Any]
@@ -25,12 +25,12 @@ class Owned(NamedTuple):
     aliased: frozenset[int]  # addresses at which the script can write without a trace
 
 
-class Split:
+class SteadySplit:
     """Which ``arrays`` are steady, and how to read them. Those with an alias are summed.
 
     It holds no tensor, so it can serve each snapshot that it ``fits``."""
 
-    def __init__(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: Owned) -> None:
+    def __init__(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: OptimizerTensors) -> None:
         places = {address: place for place, address in enumerate(owned.addresses)}
         candidates = (i for i, spec in enumerate(specs) if spec.kind == "torch" and spec.size and spec.dtype != "complex128")
         self.indices = [i for i in candidates if arrays[i].data_ptr() in places and not arrays[i].is_inference()]
@@ -46,9 +46,9 @@ class Split:
         self.largest = max(sizes, default=0)  # bytes
         allowed = min(max(sum(sizes) * CLONED_SHARE, CLONED_BYTES[0]), CLONED_BYTES[1])
         self.is_most = bool(sizes) and sum(spec.size for spec in specs) - sum(sizes) <= allowed
-        self.probe = Probe(tensors, [n for n, address in enumerate(self.addresses) if address in owned.aliased])
+        self.probe = TensorProbe(tensors, [n for n, address in enumerate(self.addresses) if address in owned.aliased])
 
-    def fits(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: Owned) -> bool:
+    def fits(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: OptimizerTensors) -> bool:
         if not self.is_most or (specs, owned.addresses, owned.aliased) != self._source:
             return False
         return self.is_unmoved([arrays[i] for i in self.indices])
@@ -63,16 +63,16 @@ class Split:
         return bisect_left(self._ascending, start) < bisect_left(self._ascending, end)
 
 
-class Steady:
+class MutationGuard:
     """The steady ``tensors`` of one snapshot, with their versions and a ``reading`` on the current stream. Create it under ``no_grad``.
 
     ``whole``: sum all of them. It keeps no storage alive that the script has replaced."""
 
-    def __init__(self, split: Split, arrays: Sequence[Any], owned: Owned, whole: bool) -> None:
+    def __init__(self, split: SteadySplit, arrays: Sequence[Any], owned: OptimizerTensors, whole: bool) -> None:
         self.split, self.tensors = split, [arrays[i] for i in split.indices]
         self._owners = [owned.owners[place] for place in split.places]  # a DTensor counts its changes apart from its shard's
         self._versions = self._count()
-        self.probe = split.probe.summing_all(self.tensors) if whole else split.probe
+        self.probe = split.probe.with_all_summed(self.tensors) if whole else split.probe
         self.reading = self.probe.read(self.tensors, unmoved=True)
 
     def with_clones(self, arrays: Sequence[Any]) -> list[Any]:

@@ -18,7 +18,7 @@ SAMPLES = 8  # elements of each tensor
 _INTEGERS = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}  # by bytes; NaN equals itself in these, and their sums are exact
 
 
-class Probe:
+class TensorProbe:
     """Reads samples along the diagonal of each tensor, and the sums of those at the indices ``summed``. A sum takes a pass over memory.
 
     A reading does not depend on a tensor's device or strides."""
@@ -32,7 +32,7 @@ class Probe:
     def _plan_gathers(self, tensors: Sequence[Any]) -> _Gathers:
         return [_gather([tensors[i] for i in indices]) for indices in self._sampled]
 
-    def summing_all(self, tensors: Sequence[Any]) -> Probe:
+    def with_all_summed(self, tensors: Sequence[Any]) -> TensorProbe:
         """Return a probe that also sums each of the same tensors."""
         probe = copy.copy(self)
         probe._summed = _groups(tensors, range(len(tensors)))

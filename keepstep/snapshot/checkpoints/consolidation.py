@@ -11,22 +11,33 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from keepstep.snapshot.checkpoints.local_reader import Piece, StoredArray
-from keepstep.state.elastic import same
+from keepstep.snapshot.checkpoints.local_reader import StoredArray, StoredPiece
+from keepstep.state.elastic import trees_equal
 from keepstep.state.saved_stages import SavedStage
-from keepstep.state.shards import ARRAY, ENGINE, FLAT, SCATTERED, SHARDED, SUBCLASS, Box, is_flat, is_sharded, is_subclass
+from keepstep.state.shards import (
+    ARRAY,
+    ENGINE,
+    FLAT,
+    SCATTERED,
+    SHARDED,
+    SUBCLASS,
+    ShardBox,
+    is_flat_node,
+    is_sharded_node,
+    is_subclass_node,
+)
 from keepstep.state.tree import StateError
 
 COMPILED = "_orig_mod"  # torch.compile puts this into the names of a compiled submodule
 
 
 @dataclass
-class Joiner:
+class ShardJoiner:
     """``rank``: take the values that are not sharded only from this rank. ``differing`` collects the names whose values differ between
     ranks, and ``subclasses`` those of tensor subclasses. ``digest`` returns a checksum of a piece."""
 
     rank: int | None
-    digest: Callable[[Piece], str]
+    digest: Callable[[StoredPiece], str]
     differing: list[str] = field(default_factory=list)
     subclasses: list[str] = field(default_factory=list)
 
@@ -39,22 +50,22 @@ class Joiner:
         holders = dict(enumerate(by_rank)) if first.own.has_own_replica else {self.rank or 0: first}
         trees = [self._join((), {rank: stage.shared[name] for rank, stage in holders.items()})] if name in first.shared else []
         trees += [self._join((), states)] if states else []
-        return _uncompiled(trees[0] | trees[1] if len(trees) > 1 else trees[0])
+        return _strip_compile_prefix(trees[0] | trees[1] if len(trees) > 1 else trees[0])
 
     def _join(self, path: tuple[Any, ...], nodes: dict[int, Any]) -> Any:
         """``nodes``: by rank."""
         first = nodes[self.rank] if self.rank in nodes else next(iter(nodes.values()))
         alike = {rank: node for rank, node in nodes.items() if _form(node) == _form(first)}
         if self.rank is None and (len(alike) < len(nodes) or not all(self._same(first, node) for node in alike.values())):
-            self.differing.append(dotted(path))
-        if is_sharded(first):
-            return _whole(dotted(path), list(alike.values()))
-        if is_flat(first):
-            array = _whole(dotted(path), [node["data"] for node in alike.values()])
+            self.differing.append(dotted_name(path))
+        if is_sharded_node(first):
+            return _join_pieces(dotted_name(path), list(alike.values()))
+        if is_flat_node(first):
+            array = _join_pieces(dotted_name(path), [node["data"] for node in alike.values()])
             return replace(array, spec=replace(array.spec, shape=_parse_shape(first[FLAT])))
-        if is_subclass(first):
-            self.subclasses.append(f"{dotted(path)} ({first[SUBCLASS][1]})")
-            return _unwrapped(first, self._join(path, {rank: node["inner"] for rank, node in alike.items()}))
+        if is_subclass_node(first):
+            self.subclasses.append(f"{dotted_name(path)} ({first[SUBCLASS][1]})")
+            return _unwrap_subclass(first, self._join(path, {rank: node["inner"] for rank, node in alike.items()}))
         if isinstance(first, dict) and ARRAY in first:
             return self._join(path, {rank: node["data"] for rank, node in alike.items()})
         if isinstance(first, dict) and SCATTERED in first:
@@ -75,10 +86,10 @@ class Joiner:
         """Whether two nodes of the same form are equal, apart from their children."""
         if a is b or isinstance(a, dict | list | tuple):
             return True
-        return self.digest(a.pieces[0][1]) == self.digest(b.pieces[0][1]) if isinstance(a, StoredArray) else same(a, b)
+        return self.digest(a.pieces[0][1]) == self.digest(b.pieces[0][1]) if isinstance(a, StoredArray) else trees_equal(a, b)
 
 
-def dotted(path: Sequence[Any]) -> str:
+def dotted_name(path: Sequence[Any]) -> str:
     return ".".join(map(str, path))
 
 
@@ -98,26 +109,26 @@ def _parse_shape(lengths: Sequence[Any]) -> tuple[int, ...]:
     return tuple(lengths)
 
 
-def _whole(name: str, nodes: Sequence[dict[str, Any]]) -> StoredArray:
+def _join_pieces(name: str, nodes: Sequence[dict[str, Any]]) -> StoredArray:
     saved = [piece for node in nodes for piece in node["pieces"]]
     if any(offset is None for offset, _ in saved):
         layout = " x ".join(nodes[0]["placements"])
         raise StateError(f"cannot join the shards of {name}, which have the placement {layout}. Save the whole tensor in your script")
     shape, largest = _parse_shape(nodes[0][SHARDED]), max((array.spec for _, array in saved), key=lambda spec: spec.size)
     size = math.prod(shape) * (largest.size // max(1, math.prod(largest.shape)))
-    pieces = [(Box(tuple(offset), array.spec.shape), array.pieces[0][1]) for offset, array in saved]
+    pieces = [(ShardBox(tuple(offset), array.spec.shape), array.pieces[0][1]) for offset, array in saved]
     return StoredArray(replace(largest, shape=shape, size=size), pieces)
 
 
-def _unwrapped(node: dict[str, Any], inner: dict[str, Any]) -> Any:
+def _unwrap_subclass(node: dict[str, Any], inner: dict[str, Any]) -> Any:
     """Return the arrays inside a tensor subclass by name, or the only one if it has the form of the whole."""
     first = next(iter(inner.values()))
     is_whole = isinstance(first, StoredArray) and (first.spec.dtype, list(first.spec.shape)) == (node["dtype"], node["shape"])
     return first if is_whole and len(inner) == 1 else inner
 
 
-def _uncompiled(tree: Any) -> Any:
+def _strip_compile_prefix(tree: Any) -> Any:
     if not isinstance(tree, dict):
         return tree
-    names = [dotted([word for word in key.split(".") if word != COMPILED]) if isinstance(key, str) else key for key in tree]
+    names = [dotted_name([word for word in key.split(".") if word != COMPILED]) if isinstance(key, str) else key for key in tree]
     return type(tree)(dict(zip(names, tree.values(), strict=True)))

@@ -13,18 +13,18 @@ from typing import BinaryIO
 
 import xxhash
 
-from keepstep.snapshot.formats.blocks import BLOCK, block_sums, matches
-from keepstep.snapshot.formats.checkpoint_format import FileEntry, Manifest, SavedTree, rank_file, shared_file
-from keepstep.snapshot.formats.file_index import FileIndex, changed, parse_index
-from keepstep.snapshot.formats.layout import extents, specs_from_json
-from keepstep.snapshot.formats.slots import Part
+from keepstep.snapshot.formats.blocks import BLOCK, block_checksums, matches_checksums
+from keepstep.snapshot.formats.checkpoint_format import CheckpointManifest, FileEntry, SavedTree, rank_file, shared_file
+from keepstep.snapshot.formats.file_index import CheckpointFileIndex, checksum_error, parse_index
+from keepstep.snapshot.formats.layout import read_extents, specs_from_json
+from keepstep.snapshot.formats.slots import SectionKind
 from keepstep.state.tree import LeafSpec, StateError, check_spec
 
-Opener = Callable[[FileEntry, int], RawIOBase | BinaryIO]  # opens a file at a byte
+FileOpener = Callable[[FileEntry, int], RawIOBase | BinaryIO]  # opens a file at a byte
 
 
 @dataclass(frozen=True, slots=True)
-class Extent:
+class FileExtent:
     """A range of a file, in bytes."""
 
     file: str
@@ -32,26 +32,26 @@ class Extent:
     size: int
 
 
-class Contents:
+class CheckpointContents:
     """The shared part is the same for every ``rank``. Threads may share this object. All methods raise StateError and OSError."""
 
-    def __init__(self, manifest: Manifest, open_at: Opener) -> None:
+    def __init__(self, manifest: CheckpointManifest, open_at: FileOpener) -> None:
         self.manifest, self._open_at = manifest, open_at
         self._files = {file.name: file for file in manifest.files}
-        self._indexes: dict[str, FileIndex] = {}
-        self._last: tuple[Extent, memoryview] | None = None  # because many small arrays lie in one block
+        self._indexes: dict[str, CheckpointFileIndex] = {}
+        self._last: tuple[FileExtent, memoryview] | None = None  # because many small arrays lie in one block
 
-    def tree(self, rank: int, part: Part) -> SavedTree:
+    def tree(self, rank: int, part: SectionKind) -> SavedTree:
         """Return the description of a part, without reading an array."""
         if (inline := self.manifest.inline) is not None:
-            tree = inline.shared if part is Part.SHARED else inline.own.get(str(rank))
+            tree = inline.shared if part is SectionKind.SHARED else inline.own.get(str(rank))
         else:
-            tree = self._index(shared_file(0) if part is Part.SHARED else rank_file(rank)).tree
+            tree = self._index(shared_file(0) if part is SectionKind.SHARED else rank_file(rank)).tree
         if tree is None:
             raise StateError(f"the checkpoint of step {self.manifest.step} has no {part} state of rank {rank}")
         return tree
 
-    def specs(self, rank: int, part: Part) -> list[LeafSpec]:
+    def specs(self, rank: int, part: SectionKind) -> list[LeafSpec]:
         """Return the arrays of a part, in the order of its tree."""
         try:
             specs = specs_from_json(self.tree(rank, part).leaves)
@@ -61,9 +61,9 @@ class Contents:
         except (TypeError, ValueError) as error:
             raise StateError(f"the description of the saved state is invalid: {type(error).__name__}: {error}") from error
 
-    def files(self, rank: int, part: Part) -> list[FileEntry]:
+    def files(self, rank: int, part: SectionKind) -> list[FileEntry]:
         """Return the files that a part needs."""
-        if part is Part.SHARED:
+        if part is SectionKind.SHARED:
             names = [name for name in self._files if name.startswith("shared-")]
         else:
             names = [rank_file(rank)] if self.manifest.inline is None or self.tree(rank, part).leaves else []
@@ -71,10 +71,10 @@ class Contents:
             names += [other for name in names for other in self._index(name).files]
         return [self._file(name) for name in dict.fromkeys(names)]
 
-    def extents(self, rank: int, part: Part) -> dict[str, Extent]:
+    def extents(self, rank: int, part: SectionKind) -> dict[str, FileExtent]:
         """Return where each array of a part is, by path, in the order of its tree. Tied arrays have equal extents."""
         files = [file.name for file in self.files(rank, part)]
-        stored = {path: Extent(name, *place) for name in files for path, place in self._index(name).arrays.items()}
+        stored = {path: FileExtent(name, *place) for name in files for path, place in self._index(name).arrays.items()}
         specs = self.specs(rank, part)
         for spec in specs:
             if spec.path not in stored or stored[spec.path].size != spec.size:
@@ -85,15 +85,15 @@ class Contents:
         """Return the checksums of a file's blocks, which end where its index begins."""
         return self._index(name).sums
 
-    def read(self, extent: Extent) -> memoryview:
+    def read(self, extent: FileExtent) -> memoryview:
         """Return the bytes of any range before a file's index. They belong to the caller."""
-        return _joined(self.chunks(extent))
+        return _join_chunks(self.chunks(extent))
 
-    def chunks(self, extent: Extent) -> Iterator[memoryview]:
+    def chunks(self, extent: FileExtent) -> Iterator[memoryview]:
         """Yield the bytes of any range before a file's index. It reads only the blocks that the range touches."""
         return self._verified(extent, self.sums(extent.file))
 
-    def _verified(self, extent: Extent, sums: bytes) -> Iterator[memoryview]:
+    def _verified(self, extent: FileExtent, sums: bytes) -> Iterator[memoryview]:
         file, at, end = self._file(extent.file), extent.start, extent.start + extent.size
         if not 0 <= at <= end <= file.bytes - file.index_bytes:
             raise StateError(f"{file.name} has no bytes {at} to {end}")
@@ -106,10 +106,10 @@ class Contents:
         first, stop = at - at % BLOCK, min(end + -end % BLOCK, file.bytes - file.index_bytes)
         with self._open_at(file, first) as opened:
             for start in range(first, stop, BLOCK):
-                data = memoryview(_take(opened, min(BLOCK, stop - start), file.name))
-                if not matches(data, sums, start):
-                    raise changed(file.name)
-                self._last = Extent(file.name, start, len(data)), data
+                data = memoryview(_read_exactly(opened, min(BLOCK, stop - start), file.name))
+                if not matches_checksums(data, sums, start):
+                    raise checksum_error(file.name)
+                self._last = FileExtent(file.name, start, len(data)), data
                 yield data[max(at - start, 0) : end - start]
 
     def _file(self, name: str) -> FileEntry:
@@ -117,32 +117,32 @@ class Contents:
             raise StateError(f"the manifest of step {self.manifest.step} does not list {name}")
         return self._files[name]
 
-    def _index(self, name: str) -> FileIndex:
+    def _index(self, name: str) -> CheckpointFileIndex:
         if name not in self._indexes:
             file = self._file(name)
             if self.manifest.inline is not None:
                 self._indexes[name] = self._index_by_reading(file)
             else:
                 with self._open_at(file, file.bytes - file.index_bytes) as opened:
-                    self._indexes[name] = parse_index(file, _take(opened, file.index_bytes, name))
+                    self._indexes[name] = parse_index(file, _read_exactly(opened, file.index_bytes, name))
         return self._indexes[name]
 
-    def _index_by_reading(self, file: FileEntry) -> FileIndex:
+    def _index_by_reading(self, file: FileEntry) -> CheckpointFileIndex:
         """Verify a whole file of format 1, and return the index that it would have in format 2."""
         digest, sums = xxhash.xxh3_64(), bytearray()
         with self._open_at(file, 0) as opened:
             for start in range(0, file.bytes, BLOCK):
-                data = _take(opened, min(BLOCK, file.bytes - start), file.name)
+                data = _read_exactly(opened, min(BLOCK, file.bytes - start), file.name)
                 digest.update(data)
-                sums += block_sums(memoryview(data))
+                sums += block_checksums(memoryview(data))
         if digest.hexdigest() != file.xxh3:
-            raise changed(file.name)
-        index = FileIndex(bytes(sums), {})
-        found = extents(lambda start, size: _joined(self._verified(Extent(file.name, start, size), index.sums)), file.bytes)
+            raise checksum_error(file.name)
+        index = CheckpointFileIndex(bytes(sums), {})
+        found = read_extents(lambda start, size: _join_chunks(self._verified(FileExtent(file.name, start, size), index.sums)), file.bytes)
         return replace(index, arrays={path: (start, end - start) for path, (start, end) in found.items()})
 
 
-def _take(file: RawIOBase | BinaryIO, size: int, name: str) -> bytes:
+def _read_exactly(file: RawIOBase | BinaryIO, size: int, name: str) -> bytes:
     data = b""
     while len(data) < size:
         if not (more := file.read(size - len(data))):
@@ -151,7 +151,7 @@ def _take(file: RawIOBase | BinaryIO, size: int, name: str) -> bytes:
     return data
 
 
-def _joined(chunks: Iterator[memoryview]) -> memoryview:
+def _join_chunks(chunks: Iterator[memoryview]) -> memoryview:
     data = bytearray()
     for chunk in chunks:
         data += chunk

@@ -20,18 +20,18 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.compat import HAS_DIR_FD
-from keepstep.snapshot.checkpoints.consolidation import dotted
+from keepstep.snapshot.checkpoints.consolidation import dotted_name
 from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning, StoredArray
 from keepstep.snapshot.checkpoints.lora import BASE, LoraAdapter
-from keepstep.snapshot.formats.layout import lay_out
+from keepstep.snapshot.formats.layout import plan_layout
 from keepstep.state.tree import SAFETENSORS_TYPES, StateError, bytes_node, safetensors_type
 
-Read = Callable[[StoredArray], memoryview]
+ArrayReader = Callable[[StoredArray], memoryview]
 VALUES = "keepstep:values"  # in the metadata of a safetensors file: JSON with all that is not an array
 _TORCH_TYPES = {code: name for name, code in SAFETENSORS_TYPES.items()}
 
 
-def target_of(path: Path, part: str, format: str) -> Path:
+def resolve_export_path(path: Path, part: str, format: str) -> Path:
     """Return the file or folder that an export to ``path`` creates. Raises StateError if it cannot work."""
     if format not in WRITERS:
         raise StateError(f"format: must be {' or '.join(WRITERS)}, not {format!r}")
@@ -45,7 +45,7 @@ def target_of(path: Path, part: str, format: str) -> Path:
 
 
 @contextmanager
-def scratch_beside(target: Path) -> Iterator[Path]:
+def make_scratch_folder(target: Path) -> Iterator[Path]:
     """Yield a hidden, temporary folder on the file system of ``target``."""
     folder = target.with_name(f".{target.name}.{uuid.uuid4().hex[:8]}.part")
     folder.mkdir(mode=0o700, parents=True)
@@ -78,31 +78,31 @@ def _find_own_uid(folder: Path) -> int:
         return os.fstat(file.fileno()).st_uid
 
 
-def export(tree: Any, read: Read, target: Path, format: str) -> None:
+def export_tree(tree: Any, read: ArrayReader, target: Path, format: str) -> None:
     """``tree`` is a LoraAdapter for the format peft. Raises StateError, OSError."""
-    with scratch_beside(target) as scratch:
+    with make_scratch_folder(target) as scratch:
         WRITERS[format](tree, read, scratch / "result")
         os.replace(scratch / "result", target)
-    if adapter := next((name for name, _ in flat(tree) if name.startswith(BASE)), None):
+    if adapter := next((name for name, _ in iter_named_values(tree) if name.startswith(BASE)), None):
         text = f"this is a PEFT model, with names such as {adapter}. from_pretrained cannot read it. For LoRA, use the format peft"
         warnings.warn(text, CheckpointWarning, stacklevel=1)
 
 
-def flat(tree: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[str, Any]]:
+def iter_named_values(tree: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[str, Any]]:
     """Yield (dotted name, value) for each array, and for each largest branch without arrays."""
     if isinstance(tree, dict | list | tuple) and (not path or _has_arrays(tree)):
         for key, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
-            yield from flat(value, (*path, key))
+            yield from iter_named_values(value, (*path, key))
     else:
-        yield dotted(path), tree
+        yield dotted_name(path), tree
 
 
-def with_arrays(tree: Any, make: Callable[[StoredArray], Any]) -> Any:
+def map_arrays(tree: Any, make: Callable[[StoredArray], Any]) -> Any:
     """Return a copy of the tree with ``make(array)`` in place of each array."""
     if isinstance(tree, dict):
-        return type(tree)({key: with_arrays(value, make) for key, value in tree.items()})
+        return type(tree)({key: map_arrays(value, make) for key, value in tree.items()})
     if isinstance(tree, list | tuple):
-        return type(tree)(with_arrays(value, make) for value in tree)
+        return type(tree)(map_arrays(value, make) for value in tree)
     return make(tree) if isinstance(tree, StoredArray) else tree
 
 
@@ -126,8 +126,8 @@ def _type_code(array: StoredArray) -> str:
     return code
 
 
-def _write_safetensors(tree: Any, read: Read, path: Path) -> None:
-    entries = list(flat(tree))
+def _write_safetensors(tree: Any, read: ArrayReader, path: Path) -> None:
+    entries = list(iter_named_values(tree))
     if len(dict(entries)) < len(entries):
         raise StateError("two values of this part would get the same dotted name. Read it with keepstep.load")
     arrays = [(name, value) for name, value in entries if isinstance(value, StoredArray) and _type_code(value)]
@@ -140,7 +140,7 @@ def _write_safetensors(tree: Any, read: Read, path: Path) -> None:
         warnings.warn(
             f"{len(values)} values are not arrays, such as {min(values)}. They are in the file's metadata", CheckpointWarning, stacklevel=1
         )
-    layout = lay_out([replace(array.spec, path=name) for name, array in arrays], metadata)
+    layout = plan_layout([replace(array.spec, path=name) for name, array in arrays], metadata)
     with path.open("wb") as file:
         file.write(layout.prefix)
         for index in sorted(range(len(arrays)), key=layout.offsets.__getitem__):
@@ -149,7 +149,7 @@ def _write_safetensors(tree: Any, read: Read, path: Path) -> None:
         os.fsync(file.fileno())
 
 
-def _write_dcp(tree: Any, read: Read, path: Path) -> None:
+def _write_dcp(tree: Any, read: ArrayReader, path: Path) -> None:
     import torch
     import torch.distributed.checkpoint as dcp
 
@@ -173,12 +173,12 @@ def _write_dcp(tree: Any, read: Read, path: Path) -> None:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "torch.distributed is ")  # "disabled": we want a single process
             warnings.filterwarnings("ignore", "`save_state_dict` is deprecated")
-            save(with_arrays(tree, placeholder), storage_writer=writer, planner=Planner(), no_dist=True)
+            save(map_arrays(tree, placeholder), storage_writer=writer, planner=Planner(), no_dist=True)
     except dcp.CheckpointException as error:
         raise error.failures[0][0] from None
 
 
-def _write_peft(adapter: LoraAdapter, read: Read, path: Path) -> None:
+def _write_peft(adapter: LoraAdapter, read: ArrayReader, path: Path) -> None:
     path.mkdir()
     _write_safetensors(adapter.weights, read, path / "adapter_model.safetensors")
     (path / "adapter_config.json").write_text(json.dumps(adapter.config, indent=2))
@@ -187,4 +187,4 @@ def _write_peft(adapter: LoraAdapter, read: Read, path: Path) -> None:
         warnings.warn(text, CheckpointWarning, stacklevel=1)
 
 
-WRITERS: dict[str, Callable[[Any, Read, Path], None]] = {"safetensors": _write_safetensors, "dcp": _write_dcp, "peft": _write_peft}
+WRITERS: dict[str, Callable[[Any, ArrayReader, Path], None]] = {"safetensors": _write_safetensors, "dcp": _write_dcp, "peft": _write_peft}

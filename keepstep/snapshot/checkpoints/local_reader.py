@@ -16,20 +16,20 @@ from typing import Any, BinaryIO
 import numpy as np
 import xxhash
 
-from keepstep.snapshot.checkpoints.contents import Contents, Extent
+from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
 from keepstep.snapshot.formats.checkpoint_format import (
     FROZEN,
     LARGEST_MANIFEST,
     MANIFEST,
     FileEntry,
-    frozen_is_missing,
     is_frozen,
+    missing_frozen_error,
     parse_manifest,
 )
-from keepstep.snapshot.formats.slots import Part
-from keepstep.snapshot.formats.tar import tar_members
-from keepstep.state.shards import Box, plan_copies, whole
-from keepstep.state.tree import LeafSpec, StateError, unflatten
+from keepstep.snapshot.formats.slots import SectionKind
+from keepstep.snapshot.formats.tar import read_tar_members
+from keepstep.state.shards import ShardBox, plan_copies, whole_box
+from keepstep.state.tree import LeafSpec, StateError, unflatten_tree
 
 
 class CheckpointWarning(UserWarning):
@@ -37,11 +37,11 @@ class CheckpointWarning(UserWarning):
 
 
 @dataclass(frozen=True)
-class Piece:
+class StoredPiece:
     """One array as a rank saved it."""
 
     rank: int
-    part: Part
+    part: SectionKind
     spec: LeafSpec
 
 
@@ -50,7 +50,7 @@ class StoredArray:
     """An array that has not been read yet. ``spec`` describes all of it, and ``pieces`` fill it, or fill its flattened form."""
 
     spec: LeafSpec
-    pieces: Sequence[tuple[Box, Piece]]
+    pieces: Sequence[tuple[ShardBox, StoredPiece]]
 
 
 @contextmanager
@@ -69,19 +69,19 @@ class StoredFiles:
             self._places = {file.name: (file, 0, file.stat().st_size) for file in path.iterdir() if file.is_file()}
         else:
             with path.open("rb") as file:
-                self._places = {name: (path, *place) for name, place in tar_members(file).items()}
+                self._places = {name: (path, *place) for name, place in read_tar_members(file).items()}
         if MANIFEST not in self._places:
             raise StateError(
                 f"it has no {MANIFEST}. Use a tar from `keepstep checkpoints download`, or a folder whose name begins with step-"
             )
         with self._open(MANIFEST, 0) as opened:
             self.manifest = parse_manifest(opened.read(min(self._places[MANIFEST][2], LARGEST_MANIFEST)))
-        self._contents = Contents(self.manifest, self._open_at)
+        self._contents = CheckpointContents(self.manifest, self._open_at)
         self._extents = cache(self._contents.extents)
         for entry in self.manifest.files:
             if is_frozen(entry.name) and entry.name not in self._places:
                 if not (beside := path.resolve().parent / FROZEN / entry.name).is_file():
-                    raise frozen_is_missing(entry.name)
+                    raise missing_frozen_error(entry.name)
                 self._places[entry.name] = beside, 0, beside.stat().st_size
             if entry.name not in self._places or self._places[entry.name][2] != entry.bytes:
                 raise StateError(f"{entry.name} is missing, or does not have {entry.bytes} bytes. Download the checkpoint again")
@@ -89,7 +89,7 @@ class StoredFiles:
     @_with_remedy()
     def trees(self) -> tuple[Any, list[Any]]:
         """Return (the tree that all ranks share, the own tree of each rank), with a StoredArray for each array."""
-        return self._tree(0, Part.SHARED), [self._tree(rank, Part.OWN) for rank in range(self.manifest.world_size)]
+        return self._tree(0, SectionKind.SHARED), [self._tree(rank, SectionKind.OWN) for rank in range(self.manifest.world_size)]
 
     def read(self, array: StoredArray) -> memoryview:
         """Return the bytes of the whole array, in C order. They belong to the caller."""
@@ -98,10 +98,10 @@ class StoredFiles:
             return memoryview(bytearray())
         if len(pieces[0][0].shape) != len(spec.shape):
             spec = replace(spec, shape=(math.prod(spec.shape),))
-        if pieces[0][0] == whole(spec.shape):
+        if pieces[0][0] == whole_box(spec.shape):
             return self._bytes(pieces[0][1])
         width = spec.size // math.prod(spec.shape)
-        copies = plan_copies(whole(spec.shape), [box for box, _ in pieces])
+        copies = plan_copies(whole_box(spec.shape), [box for box, _ in pieces])
         if sum(self._extent(piece).size for piece in {piece for _, piece in pieces}) < spec.size:
             raise StateError(f"the saved shards of {spec.path} have fewer bytes than its shape needs. Use another checkpoint")
         out = np.empty((*spec.shape, width), np.uint8)  # as bytes, because NumPy lacks types such as bfloat16
@@ -115,22 +115,22 @@ class StoredFiles:
         return out.reshape(-1).data
 
     @_with_remedy()
-    def digest(self, piece: Piece) -> str:
+    def digest(self, piece: StoredPiece) -> str:
         """Return a checksum of the piece's bytes."""
         digest = xxhash.xxh3_64()
         for chunk in self._contents.chunks(self._extent(piece)):
             digest.update(chunk)
         return digest.hexdigest()
 
-    def _tree(self, rank: int, part: Part) -> Any:
-        arrays = [StoredArray(spec, [(whole(spec.shape), Piece(rank, part, spec))]) for spec in self._contents.specs(rank, part)]
-        return unflatten(self._contents.tree(rank, part).skeleton, arrays)
+    def _tree(self, rank: int, part: SectionKind) -> Any:
+        arrays = [StoredArray(spec, [(whole_box(spec.shape), StoredPiece(rank, part, spec))]) for spec in self._contents.specs(rank, part)]
+        return unflatten_tree(self._contents.tree(rank, part).skeleton, arrays)
 
-    def _extent(self, piece: Piece) -> Extent:
+    def _extent(self, piece: StoredPiece) -> FileExtent:
         return self._extents(piece.rank, piece.part)[piece.spec.path]
 
     @_with_remedy()
-    def _bytes(self, piece: Piece, into: memoryview | None = None) -> memoryview:
+    def _bytes(self, piece: StoredPiece, into: memoryview | None = None) -> memoryview:
         extent, at = self._extent(piece), 0
         data = np.empty(extent.size, np.uint8).data if into is None else into
         for chunk in self._contents.chunks(extent):

@@ -22,7 +22,7 @@ class LoraAdapter:
     left_out: list[str]  # the names outside the PeftModel
 
 
-def adapter_name_of(name: str, adapter: str) -> str | None:
+def adapter_weight_name(name: str, adapter: str) -> str | None:
     """Return the name that a weight has in the adapter's file, or None if it does not belong to the adapter."""
     own = re.escape(adapter)
     for pattern, replacement in (
@@ -35,14 +35,14 @@ def adapter_name_of(name: str, adapter: str) -> str | None:
     return None
 
 
-def lora_adapter(state: dict[str, Any], note: str | None) -> LoraAdapter:
+def extract_lora_adapter(state: dict[str, Any], note: str | None) -> LoraAdapter:
     """Return the adapter, with the base model's weights that training changes. ``note``: from ``lora_notes``. Raises StateError."""
     if note is None:
         raise StateError("format: peft needs a part that was saved with one active LoRA adapter. Use another part or format")
     found, weights = json.loads(note), {}
     endings = (".running_mean", ".running_var", *(() if found["config"]["bias"] == "none" else (".bias",)))
     for name, value in ((key[key.index(BASE) :], value) for key, value in state.items() if BASE in key):
-        if renamed := adapter_name_of(name, found["adapter"]):
+        if renamed := adapter_weight_name(name, found["adapter"]):
             weights[renamed] = value
         elif (name in found["others"] or name.endswith(endings)) and ".original_module." not in name:
             weights[name] = value

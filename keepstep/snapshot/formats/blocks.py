@@ -8,17 +8,17 @@ BLOCK = 512 * 1024  # bytes; half of a typical L2 cache, so that a block is stil
 SUM = 8  # bytes of one checksum: xxh3, 64 bits
 
 
-def sums_size(image_size: int) -> int:
+def checksums_size(image_size: int) -> int:
     """Return the bytes that the checksums of an image take."""
     return -(-image_size // BLOCK) * SUM
 
 
-def block_sums(data: memoryview) -> bytes:
+def block_checksums(data: memoryview) -> bytes:
     """Return the checksums of ``data``, which begins at a block. Only the last block of an image may be shorter."""
     return b"".join(xxhash.xxh3_64_digest(data[at : at + BLOCK]) for at in range(0, len(data), BLOCK))
 
 
-def matches(data: memoryview, sums: bytes | memoryview, start: int = 0) -> bool:
+def matches_checksums(data: memoryview, sums: bytes | memoryview, start: int = 0) -> bool:
     """Return whether ``data``, the blocks of an image from byte ``start`` on, has the checksums in the image's ``sums``."""
     first = start // BLOCK * SUM
-    return block_sums(data) == sums[first : first + sums_size(len(data))]
+    return block_checksums(data) == sums[first : first + checksums_size(len(data))]

@@ -23,8 +23,8 @@ from typing import Any
 
 import xxhash
 
-from keepstep.state.rank_local import OwnState
-from keepstep.state.tree import StateError, unflatten
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.tree import StateError, unflatten_tree
 
 FORMAT = 3  # the newest. Only checkpoints with separate replicas need it
 USUAL_FORMAT = 2
@@ -96,7 +96,7 @@ class InlineTrees:
 
 
 @dataclass(frozen=True)
-class Manifest:
+class CheckpointManifest:
     """Times are in Unix seconds."""
 
     job_id: str
@@ -124,7 +124,7 @@ def folder_name(step: int, attempt: int, generation: int, is_base: bool = False)
     return f"{prefix}step-{step:012d}.a{attempt}.g{generation}"
 
 
-def parse_name(name: str) -> tuple[int, int, int] | None:
+def parse_folder_name(name: str) -> tuple[int, int, int] | None:
     """Return (step, attempt, generation), or None for any other folder."""
     match = _NAME.fullmatch(name)
     return (int(match[1]), int(match[2]), int(match[3])) if match else None
@@ -133,7 +133,7 @@ def parse_name(name: str) -> tuple[int, int, int] | None:
 def parse_base_name(url: str) -> tuple[int, int, int] | None:
     """Return (step, attempt, generation) for the name or URL of a base checkpoint, else None."""
     name = url.rpartition("/")[2]
-    return parse_name(name.removeprefix(BASE_PREFIX)) if name.startswith(BASE_PREFIX) else None
+    return parse_folder_name(name.removeprefix(BASE_PREFIX)) if name.startswith(BASE_PREFIX) else None
 
 
 def age_key(step: int, attempt: int, generation: int) -> tuple[int, int, int]:
@@ -157,14 +157,14 @@ def is_frozen(name: str) -> bool:
     return name.startswith(FROZEN)
 
 
-def frozen_is_missing(name: str) -> StateError:
+def missing_frozen_error(name: str) -> StateError:
     return StateError(
         f"{name} is missing. It has the frozen arrays, which a job stores once, in the folder {FROZEN}/ beside its checkpoints. "
         "Copy that folder along with the checkpoint's, or use a tar from `keepstep checkpoints download`, which is complete"
     )
 
 
-def merge(shares: Sequence[NodeShare], world_size: int) -> tuple[list[list[int]], list[FileEntry]]:
+def merge_shares(shares: Sequence[NodeShare], world_size: int) -> tuple[list[list[int]], list[FileEntry]]:
     """Combine the shares of all nodes into (the ranks of each node, all files).
 
     Raises StateError if a rank or a node is missing, or if nodes disagree."""
@@ -187,34 +187,34 @@ def _gaps(ranks: Sequence[int]) -> str:
 
 def is_finite(own: Iterable[SavedTree]) -> bool:
     """Whether no rank recorded lasting NaN or infinite metrics in its own state."""
-    return not any(without_arrays(tree).nonfinite_since for tree in own)
+    return not any(strip_arrays(tree).nonfinite_since for tree in own)
 
 
 def allows_elastic(own: Iterable[SavedTree]) -> bool:
     """Whether the scripts of all ranks passed elastic=True."""
-    return all(without_arrays(tree).elastic is True for tree in own)
+    return all(strip_arrays(tree).elastic is True for tree in own)
 
 
-def without_arrays(own: SavedTree) -> OwnState:
+def strip_arrays(own: SavedTree) -> RankLocalState:
     """Return a rank's own state, with None for each array."""
-    tree = unflatten(own.skeleton, [None] * len(own.leaves))
-    return OwnState.from_tree(tree if isinstance(tree, dict) else {})
+    tree = unflatten_tree(own.skeleton, [None] * len(own.leaves))
+    return RankLocalState.from_tree(tree if isinstance(tree, dict) else {})
 
 
-def manifest_bytes(manifest: Manifest) -> bytes:
+def encode_manifest(manifest: CheckpointManifest) -> bytes:
     fields = {name: value for name, value in vars(manifest).items() if name != "inline"}
-    body = _canonical(fields | {"files": [vars(file) for file in manifest.files]})
+    body = _canonical_json(fields | {"files": [vars(file) for file in manifest.files]})
     return b'{"xxh3":"' + xxhash.xxh3_64_hexdigest(body).encode() + b'","manifest":' + body + b"}\n"
 
 
-def parse_manifest(data: bytes) -> Manifest:
+def parse_manifest(data: bytes) -> CheckpointManifest:
     """Parse a manifest. Do not trust it, because a job can write there. Raises StateError if it is damaged, forged or too new."""
     try:
         outer = json.loads(data.decode())
         body = outer["manifest"]
         check_format(body["format"])
         check_file_count(len(body["files"]))  # first, because the other checks are slow
-        if xxhash.xxh3_64_hexdigest(_canonical(body)) != outer["xxh3"]:
+        if xxhash.xxh3_64_hexdigest(_canonical_json(body)) != outer["xxh3"]:
             raise StateError(CHANGED_MANIFEST)
         fields = dict(body)
         fields["files"] = [FileEntry(**entry) for entry in body["files"]]
@@ -222,7 +222,7 @@ def parse_manifest(data: bytes) -> Manifest:
         if body["format"] == 1:
             own = {rank: SavedTree(**tree) for rank, tree in fields.pop("own").items()}
             inline = InlineTrees(SavedTree(**fields.pop("shared")), own, fields.pop("where"))
-        manifest = Manifest(**fields, inline=inline)
+        manifest = CheckpointManifest(**fields, inline=inline)
         check_plausible(manifest)
         return manifest
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
@@ -239,12 +239,12 @@ def check_file_count(count: int) -> None:
         raise StateError(f"the manifest names {count} files, but KeepStep never writes more than {2 * MOST_RANKS}")
 
 
-def check_plausible(manifest: Manifest) -> None:
+def check_plausible(manifest: CheckpointManifest) -> None:
     if not _is_plausible(manifest):
         raise StateError("the manifest has file names or numbers that KeepStep never writes, so another program created it")
 
 
-def _is_plausible(manifest: Manifest) -> bool:
+def _is_plausible(manifest: CheckpointManifest) -> bool:
     """Whether KeepStep can have written it: our own file names, and numbers that fit the database. May raise TypeError."""
     names = {file.name for file in manifest.files}
     of_files = (number for file in manifest.files for number in (file.bytes, file.node, file.index_bytes))
@@ -269,5 +269,5 @@ def _is_plausible(manifest: Manifest) -> bool:
     )
 
 
-def _canonical(body: Any) -> bytes:
+def _canonical_json(body: Any) -> bytes:
     return json.dumps(body, sort_keys=True, separators=(",", ":")).encode()

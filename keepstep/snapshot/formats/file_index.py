@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 
 import xxhash
 
-from keepstep.snapshot.formats.blocks import BLOCK, sums_size
+from keepstep.snapshot.formats.blocks import BLOCK, checksums_size
 from keepstep.snapshot.formats.checkpoint_format import LARGEST_MANIFEST, FileEntry, SavedTree
-from keepstep.snapshot.formats.layout import ALIGN, lay_out
+from keepstep.snapshot.formats.layout import ALIGN, plan_layout
 from keepstep.state.tree import LeafSpec, StateError
 
 INDEX = "keepstep:index"  # its key in the safetensors file
@@ -22,7 +22,7 @@ _ENTRY_BYTES = 2 * ALIGN  # room for it in the header, whose size must not depen
 
 
 @dataclass(frozen=True)
-class FileIndex:
+class CheckpointFileIndex:
     """``arrays``: (start, size) in bytes by path; tied arrays have the same. ``tree``: of the whole part, in its first file.
 
     ``files`` names other files with arrays of the same part."""
@@ -44,41 +44,41 @@ class FilePlan:
 
 def plan_file(specs: Sequence[LeafSpec], tied: Mapping[str, str], tree: SavedTree | None, files: Sequence[str] = ()) -> FilePlan:
     """Plan a file with the arrays ``specs``. ``tied`` maps further paths to one that may be among them. See FileIndex for the rest."""
-    layout = lay_out(specs)
+    layout = plan_layout(specs)
     arrays = {spec.path: (start + _ENTRY_BYTES, spec.size) for spec, start in zip(specs, layout.offsets, strict=True)}
     arrays |= {path: arrays[first] for path, first in tied.items() if first in arrays}
     described = json.dumps({"arrays": arrays, "tree": tree and vars(tree), "files": list(files)}, separators=(",", ":")).encode()
     if len(described) > LARGEST_MANIFEST:
         raise StateError(f"the description of the state has {len(described)} bytes, the limit is {LARGEST_MANIFEST}. Save lists as arrays")
     text = zlib.compress(described, 1)
-    start, size = layout.size - len(layout.prefix), sums_size(layout.size + _ENTRY_BYTES) + len(text)
+    start, size = layout.size - len(layout.prefix), checksums_size(layout.size + _ENTRY_BYTES) + len(text)
     entries = json.loads(layout.prefix[8:]) | {INDEX: {"dtype": "U8", "shape": [size], "data_offsets": [start, start + size]}}
     header = json.dumps(entries, separators=(",", ":")).encode().ljust(len(layout.prefix) + _ENTRY_BYTES - 8)
     return FilePlan(len(header).to_bytes(8, "little") + header, sorted(specs, key=lambda spec: arrays[spec.path]), text)
 
 
-def parse_index(file: FileEntry, data: bytes) -> FileIndex:
+def parse_index(file: FileEntry, data: bytes) -> CheckpointFileIndex:
     """Verify and parse the end of a file. Do not trust it, because a job can write there. Raises StateError."""
     if xxhash.xxh3_64_hexdigest(data) != file.index_xxh3:
-        raise changed(file.name)
+        raise checksum_error(file.name)
     end = file.bytes - file.index_bytes
     try:
-        body = json.loads(zlib.decompressobj().decompress(data[sums_size(end) :], LARGEST_MANIFEST))
+        body = json.loads(zlib.decompressobj().decompress(data[checksums_size(end) :], LARGEST_MANIFEST))
         arrays = {path: (start, size) for path, (start, size) in body["arrays"].items()}
         if not all(type(start) is type(size) is int and 0 <= start <= start + size <= end for start, size in arrays.values()):
             raise ValueError("an array is outside the file")
         tree = None if body["tree"] is None else SavedTree(body["tree"]["skeleton"], list(body["tree"]["leaves"]))
-        return FileIndex(data[: sums_size(end)], arrays, tree, [str(name) for name in body["files"]])
+        return CheckpointFileIndex(data[: checksums_size(end)], arrays, tree, [str(name) for name in body["files"]])
     except (zlib.error, ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise StateError(f"cannot read the index of {file.name}: {type(error).__name__}: {error}") from error
 
 
-def changed(name: str) -> StateError:
+def checksum_error(name: str) -> StateError:
     return StateError(f"{name} does not match its checksum: its data was changed")
 
 
 @dataclass
-class RunningSums:
+class RunningChecksums:
     """The block checksums of bytes that arrive in pieces of any size."""
 
     _done: bytearray = field(default_factory=bytearray)

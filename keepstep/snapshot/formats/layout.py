@@ -20,7 +20,7 @@ MAX_PREFIX = 100_000_000
 
 
 @dataclass(frozen=True)
-class Layout:
+class SafetensorsLayout:
     """``prefix`` is the length word and JSON header. ``offsets`` (of each array) and ``size`` (of the file) are in bytes."""
 
     prefix: bytes
@@ -28,7 +28,7 @@ class Layout:
     size: int
 
 
-def lay_out(specs: Sequence[LeafSpec], metadata: Mapping[str, str] | None = None) -> Layout:
+def plan_layout(specs: Sequence[LeafSpec], metadata: Mapping[str, str] | None = None) -> SafetensorsLayout:
     """Lay out a safetensors file. Wide elements come first, so that every array is aligned. Within a width, small arrays come first.
 
     Large arrays are sorted by size. So frozen weights lie together, and share almost no block with the adapters that train beside them."""
@@ -46,10 +46,10 @@ def lay_out(specs: Sequence[LeafSpec], metadata: Mapping[str, str] | None = None
     text = json.dumps(entries, separators=(",", ":")).encode()
     text += b" " * (-(8 + len(text)) % ALIGN)
     prefix = len(text).to_bytes(8, "little") + text
-    return Layout(prefix, tuple(len(prefix) + start for start in starts), len(prefix) + at)
+    return SafetensorsLayout(prefix, tuple(len(prefix) + start for start in starts), len(prefix) + at)
 
 
-def extents(read: Callable[[int, int], memoryview], size: int) -> dict[str, tuple[int, int]]:
+def read_extents(read: Callable[[int, int], memoryview], size: int) -> dict[str, tuple[int, int]]:
     """Return (start, end) in bytes of each array in a file of ``size`` bytes. ``read`` takes an offset and a size. Raises StateError."""
     try:
         length = int.from_bytes(read(0, 8), "little")
@@ -67,7 +67,7 @@ def extents(read: Callable[[int, int], memoryview], size: int) -> dict[str, tupl
         raise StateError(f"not a safetensors file: {error}") from error
 
 
-def partition(sizes: Mapping[str, int], parts: int) -> dict[str, int]:
+def partition_by_size(sizes: Mapping[str, int], parts: int) -> dict[str, int]:
     """Assign each path to one of ``parts`` parts, balanced by bytes: largest first, each to the smallest part."""
     loads = [(0, part) for part in range(parts)]
     owner = {}
@@ -78,7 +78,7 @@ def partition(sizes: Mapping[str, int], parts: int) -> dict[str, int]:
     return owner
 
 
-def spec_json(specs: Iterable[LeafSpec]) -> list[list[Any]]:
+def specs_to_json(specs: Iterable[LeafSpec]) -> list[list[Any]]:
     return [[s.path, s.kind, s.dtype, list(s.shape), s.size] for s in specs]
 
 

@@ -26,10 +26,10 @@ import xxhash
 
 from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.formats.blocks import BLOCK, matches, sums_size
+from keepstep.snapshot.formats.blocks import BLOCK, checksums_size, matches_checksums
 from keepstep.snapshot.formats.checkpoint_format import SavedTree
-from keepstep.snapshot.formats.layout import extents
-from keepstep.state.tree import StateError, fill
+from keepstep.snapshot.formats.layout import read_extents
+from keepstep.state.tree import StateError, fill_skeleton
 
 MAGIC = b"KEEPSNAP"
 VERSION = 4
@@ -48,7 +48,7 @@ _CHECK = struct.Struct("<Q")
 _AT_CHECK = _HEADER.size - _CHECK.size
 
 
-class Part(StrEnum):
+class SectionKind(StrEnum):
     SHARED = "shared"
     OWN = "own"
 
@@ -73,7 +73,7 @@ class StoredSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class Header:
+class SlotHeader:
     """``*_arrays`` and ``*_text`` are the sizes in bytes of the safetensors images and descriptions.
 
     ``sequence`` grows with each snapshot of the rank, across generations. ``sound`` means that the header matches its checksum, which
@@ -118,24 +118,24 @@ class Header:
         start = HEADER + self.shared_arrays
         return slice(start, start + self.own_arrays), slice(self.end - self.own_text, self.end)
 
-    def sections(self, part: Part) -> tuple[slice, slice]:
-        return self.shared_sections() if part is Part.SHARED else self.own_sections()
+    def sections(self, part: SectionKind) -> tuple[slice, slice]:
+        return self.shared_sections() if part is SectionKind.SHARED else self.own_sections()
 
-    def checksum(self, part: Part) -> int:
-        return self.shared_xxh3 if part is Part.SHARED else self.own_xxh3
+    def checksum(self, part: SectionKind) -> int:
+        return self.shared_xxh3 if part is SectionKind.SHARED else self.own_xxh3
 
     def pack(self) -> bytes:
         fields = (self.rank, self.world_size, self.step, self.generation, self.sequence)
         sizes = (self.shared_arrays, self.own_arrays, self.shared_text, self.own_text)
         packed = _HEADER.pack(MAGIC, VERSION, self.state, self.pinned, *fields, *sizes, self.shared_xxh3, self.own_xxh3, self.large, 0)
-        return packed[:_AT_CHECK] + _CHECK.pack(_check(packed))
+        return packed[:_AT_CHECK] + _CHECK.pack(_header_checksum(packed))
 
 
-NOTHING = Header(EMPTY, False, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
+NOTHING = SlotHeader(EMPTY, False, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
 
 
 @dataclass(frozen=True)
-class SlotPart:
+class SlotSection:
     """One part of a slot, parsed on first access. Its properties raise StateError if the bytes are invalid."""
 
     name: str
@@ -146,16 +146,16 @@ class SlotPart:
     @property
     def sums(self) -> memoryview:
         """The checksums of the image's blocks."""
-        return self.text[: sums_size(len(self.image))]
+        return self.text[: checksums_size(len(self.image))]
 
-    def is_sound(self, checksum: int) -> bool:
+    def matches_checksum(self, checksum: int) -> bool:
         """Verify every byte. ``checksum``: that of the description, from the header."""
-        return xxhash.xxh3_64_intdigest(self.text) == checksum and matches(self.image, self.sums)
+        return xxhash.xxh3_64_intdigest(self.text) == checksum and matches_checksums(self.image, self.sums)
 
-    def range_is_sound(self, start: int, size: int) -> bool:
+    def is_range_valid(self, start: int, size: int) -> bool:
         """Verify the blocks that a range of the image touches, each only once. Verify the description first."""
         for at in range(start - start % BLOCK, min(start + size, len(self.image)), BLOCK):
-            if at not in self._verified and not matches(self.image[at : at + BLOCK], self.sums, at):
+            if at not in self._verified and not matches_checksums(self.image[at : at + BLOCK], self.sums, at):
                 return False
             self._verified.add(at)
         return True
@@ -171,7 +171,7 @@ class SlotPart:
     def tree(self) -> SavedTree:
         try:
             described = self._described
-            return SavedTree(fill(described["skeleton"], described["scalars"]), described["leaves"])
+            return SavedTree(fill_skeleton(described["skeleton"], described["scalars"]), described["leaves"])
         except (ValueError, KeyError, IndexError, TypeError, AttributeError) as error:
             raise StateError(f"{self.name}: cannot read its description: {error}") from error
 
@@ -183,7 +183,7 @@ class SlotPart:
     @cached_property
     def places(self) -> dict[str, tuple[int, int]]:
         """(start, size) of each of these arrays in the image, in bytes."""
-        found = extents(lambda at, size: self.image[at : at + size], len(self.image))
+        found = read_extents(lambda at, size: self.image[at : at + size], len(self.image))
         stored = {path: (start, end - start) for path, (start, end) in found.items()}
         return stored | {path: stored[first] for path, first in self.tied.items() if first in stored}
 
@@ -200,11 +200,11 @@ class SlotPart:
 
 @dataclass(frozen=True)
 class SlotView:
-    shared: SlotPart
-    own: SlotPart
+    shared: SlotSection
+    own: SlotSection
 
-    def part(self, part: Part) -> SlotPart:
-        return self.shared if part is Part.SHARED else self.own
+    def part(self, part: SectionKind) -> SlotSection:
+        return self.shared if part is SectionKind.SHARED else self.own
 
 
 @lru_cache(maxsize=256)  # building a path takes longer than reading a header
@@ -217,12 +217,12 @@ def copy_path(shm: Path, rank: int, step: int) -> Path:
     return slot_path(NodeFiles(shm).copies(step), rank, 0)
 
 
-def view_of(header: Header, data: memoryview) -> SlotView:
+def view_slot(header: SlotHeader, data: memoryview) -> SlotView:
     name = f"snapshot of rank {header.rank} at step {header.step}"
-    return SlotView(*(SlotPart(name, data[image], data[text]) for image, text in (header.shared_sections(), header.own_sections())))
+    return SlotView(*(SlotSection(name, data[image], data[text]) for image, text in (header.shared_sections(), header.own_sections())))
 
 
-def read_header(path: Path) -> Header | None:
+def read_header(path: Path) -> SlotHeader | None:
     """Return None if the slot does not exist or has another format."""
     try:
         fd = os.open(path, os.O_RDONLY)
@@ -234,26 +234,26 @@ def read_header(path: Path) -> Header | None:
         os.close(fd)
 
 
-def parse_header(data: bytes) -> Header | None:
+def parse_header(data: bytes) -> SlotHeader | None:
     if len(data) < _HEADER.size:
         return None
     magic, version, state, pinned, *fields = _HEADER.unpack_from(data)
     if magic != MAGIC or version != VERSION:
         return None
-    fields[-1] = fields[-1] == _check(data[: _HEADER.size])
-    return Header(state, bool(pinned), *fields)
+    fields[-1] = fields[-1] == _header_checksum(data[: _HEADER.size])
+    return SlotHeader(state, bool(pinned), *fields)
 
 
 _parse_known_header = lru_cache(maxsize=64)(parse_header)  # agents read the same bytes again and again
 
 
-def holdings(shm: Path, ranks: Sequence[int], verify: bool | Callable[[Header], bool]) -> list[StoredSnapshot]:
+def list_snapshots(shm: Path, ranks: Sequence[int], verify: bool | Callable[[SlotHeader], bool]) -> list[StoredSnapshot]:
     """Return the complete snapshots of ``ranks``. ``verify``: whether to check every byte, of all or of a given one."""
     found = []
-    for rank, slot, path, header in headers(shm, ranks):
+    for rank, slot, path, header in iter_headers(shm, ranks):
         if header.state == COMPLETE:
             verified = not header.sound or (verify(header) if callable(verify) else verify)
-            shared, own = _problems(path, header) if verified else (None, None)
+            shared, own = _verify_sections(path, header) if verified else (None, None)
             problem = "; ".join(dict.fromkeys(p for p in (shared, own) if p)) or None
             valid = (shared is None, own is None)
             found.append(StoredSnapshot(rank, header.step, header.generation, slot, header.pinned, *valid, problem, verified))
@@ -262,39 +262,39 @@ def holdings(shm: Path, ranks: Sequence[int], verify: bool | Callable[[Header], 
 
 def discard_newer(shm: Path, ranks: Sequence[int], step: int) -> None:
     """Invalidate all snapshots newer than ``step``. Call it while no rank runs, before a generation restores ``step``."""
-    for _, _, path, header in headers(shm, ranks):
+    for _, _, path, header in iter_headers(shm, ranks):
         if header.step > step or header.state == WRITING or not header.sound:
-            _put(path, AT_STATE, INVALID)
-            _put(path, AT_PINNED, 0)
+            _write_word(path, AT_STATE, INVALID)
+            _write_word(path, AT_PINNED, 0)
 
 
-def invalidate(shm: Path, rank: int, step: int) -> bool:
+def invalidate_snapshot(shm: Path, rank: int, step: int) -> bool:
     """Mark a damaged snapshot, so that it is never used. Return False if it no longer exists."""
-    paths = [path for _, _, path, header in headers(shm, [rank]) if header.complete and header.step == step]
+    paths = [path for _, _, path, header in iter_headers(shm, [rank]) if header.complete and header.step == step]
     for path in paths:
-        _put(path, AT_STATE, INVALID)
-        _put(path, AT_PINNED, 0)
+        _write_word(path, AT_STATE, INVALID)
+        _write_word(path, AT_PINNED, 0)
     return bool(paths)
 
 
-def pin(shm: Path, ranks: Sequence[int], step: int) -> None:
+def pin_snapshots(shm: Path, ranks: Sequence[int], step: int) -> None:
     """Keep ranks from overwriting the snapshots of ``step``. Call it before they restore."""
-    for _, _, path, header in headers(shm, ranks):
+    for _, _, path, header in iter_headers(shm, ranks):
         if header.complete and header.step == step:
-            _put(path, AT_PINNED, 1)
+            _write_word(path, AT_PINNED, 1)
 
 
-def unpin(shm: Path, ranks: Sequence[int], step: int) -> None:
+def unpin_snapshots(shm: Path, ranks: Sequence[int], step: int) -> None:
     """Allow ranks to overwrite the snapshots of ``step``."""
-    for _, _, path, header in headers(shm, ranks):
+    for _, _, path, header in iter_headers(shm, ranks):
         if header.pinned and header.step == step:
-            _put(path, AT_PINNED, 0)
+            _write_word(path, AT_PINNED, 0)
 
 
 def pinned_steps(shm: Path, ranks: Sequence[int]) -> dict[int, int | None]:
     """Return the oldest pinned step of each rank, or None. It takes a few microseconds per rank."""
     steps: dict[int, int | None] = dict.fromkeys(ranks)
-    for rank, _, _, header in headers(shm, ranks):
+    for rank, _, _, header in iter_headers(shm, ranks):
         if header.complete and header.pinned:
             known = steps[rank]
             steps[rank] = header.step if known is None else min(known, header.step)
@@ -304,10 +304,10 @@ def pinned_steps(shm: Path, ranks: Sequence[int]) -> dict[int, int | None]:
 @contextlib.contextmanager
 def open_slot(shm: Path, rank: int, step: int) -> Iterator[SlotView]:
     """Open the complete snapshot of ``step``. Raises StateError if it does not exist, or was overwritten while being read."""
-    for _, _, path, header in headers(shm, [rank]):
+    for _, _, path, header in iter_headers(shm, [rank]):
         if header.complete and header.step == step:
             with map_slot(path, header) as data:
-                yield view_of(header, data)
+                yield view_slot(header, data)
             now = read_header(path)
             if now is None or (now.sequence, now.state) != (header.sequence, COMPLETE):
                 raise StateError(f"snapshot of rank {rank} at step {step} was overwritten while it was read. Restart from an older state")
@@ -315,14 +315,14 @@ def open_slot(shm: Path, rank: int, step: int) -> Iterator[SlotView]:
     raise StateError(f"{shm} has no complete snapshot of rank {rank} at step {step}")
 
 
-def frozen_in(shm: Path, rank: int, step: int) -> frozenset[str]:
+def read_frozen_paths(shm: Path, rank: int, step: int) -> frozenset[str]:
     """Return the paths that a snapshot lists as frozen. Empty if it cannot be read."""
     with contextlib.suppress(StateError, OSError), open_slot(shm, rank, step) as slot:
         return slot.own.frozen
     return frozenset()
 
 
-def headers(shm: Path, ranks: Sequence[int]) -> Iterator[tuple[int, int, Path, Header]]:
+def iter_headers(shm: Path, ranks: Sequence[int]) -> Iterator[tuple[int, int, Path, SlotHeader]]:
     """Yield (rank, slot, file, header). A file that belongs to another rank is not sound."""
     for rank in ranks:
         for slot in range(SLOTS):
@@ -332,29 +332,29 @@ def headers(shm: Path, ranks: Sequence[int]) -> Iterator[tuple[int, int, Path, H
                 yield rank, slot, path, header if header.rank == rank else replace(header, sound=False)
 
 
-def _problems(path: Path, header: Header) -> tuple[str | None, str | None]:
+def _verify_sections(path: Path, header: SlotHeader) -> tuple[str | None, str | None]:
     """Verify checksums. Return the problems of (the shared part, the own part), or None for each."""
     if not header.sound:
         return (f"{path.name}: the header has a wrong checksum or rank, so the file was changed",) * 2
     try:
         with map_slot(path, header) as data:
-            sound = [view_of(header, data).part(part).is_sound(header.checksum(part)) for part in Part]
+            sound = [view_slot(header, data).part(part).matches_checksum(header.checksum(part)) for part in SectionKind]
     except StateError as error:
         return (str(error),) * 2
     shared, own = (
         None if good else f"{path.name}: wrong checksum in the {part} part of step {header.step}, so its bytes were changed"
-        for part, good in zip(Part, sound, strict=True)
+        for part, good in zip(SectionKind, sound, strict=True)
     )
     return shared, own
 
 
-def _check(packed: bytes) -> int:
+def _header_checksum(packed: bytes) -> int:
     """Return the checksum of the header fields that only the writer sets."""
     return xxhash.xxh3_64_intdigest(packed[:AT_STATE] + packed[AT_PINNED + _WORD.size : _AT_CHECK])
 
 
 @contextlib.contextmanager
-def map_slot(path: Path, header: Header, access: int = mmap.ACCESS_READ) -> Iterator[memoryview]:
+def map_slot(path: Path, header: SlotHeader, access: int = mmap.ACCESS_READ) -> Iterator[memoryview]:
     with open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
         if size < header.end:
@@ -363,7 +363,7 @@ def map_slot(path: Path, header: Header, access: int = mmap.ACCESS_READ) -> Iter
         yield memoryview(mmap.mmap(file.fileno(), header.end, access=access))
 
 
-def _put(path: Path, at: int, value: int) -> None:
+def _write_word(path: Path, at: int, value: int) -> None:
     fd = os.open(path, os.O_WRONLY)
     try:
         os.pwrite(fd, _WORD.pack(value), at)

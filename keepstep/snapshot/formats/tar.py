@@ -31,7 +31,7 @@ class _HeaderReader:
         return self._file.read(size)
 
 
-def tar_members(file: IO[bytes]) -> dict[str, tuple[int, int]]:
+def read_tar_members(file: IO[bytes]) -> dict[str, tuple[int, int]]:
     """Return (offset, size) in bytes of each file in the tar of one checkpoint, by name. Raises StateError, OSError."""
     found: dict[str, tuple[int, int]] = {}
     try:

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from keepstep.compat import call_after_fork
 from keepstep.snapshot.formats.layout import LARGE
-from keepstep.snapshot.formats.slots import PACKED_HEADER, Header, parse_header, view_of
-from keepstep.state.saved_arrays import Range
+from keepstep.snapshot.formats.slots import PACKED_HEADER, SlotHeader, parse_header, view_slot
+from keepstep.state.saved_arrays import ArrayRange
 from keepstep.state.tree import StateError, StateUnavailable
 
 POPULATE_READ = 22  # for madvise, since Linux 5.14
@@ -26,7 +26,7 @@ class MappedFile:
 
     The file must still have ``header`` after each read. It stays readable if it is removed or renamed."""
 
-    def __init__(self, path: Path, places: Mapping[str, tuple[int, int]] | None, header: Header) -> None:
+    def __init__(self, path: Path, places: Mapping[str, tuple[int, int]] | None, header: SlotHeader) -> None:
         self._places, self._name, self._header = places, path.name, header
         self._file = os.open(path, os.O_RDONLY)
         self.close = weakref.finalize(self, os.close, self._file)
@@ -36,11 +36,11 @@ class MappedFile:
         """The mapping ends with its last view. Raises OSError and ValueError."""
         return mmap.mmap(self._file, 0, access=mmap.ACCESS_COPY)  # private, and writable because torch warns otherwise
 
-    def read(self, ranges: Sequence[Range]) -> Iterator[memoryview]:
+    def read(self, ranges: Sequence[ArrayRange]) -> Iterator[memoryview]:
         try:
             view = memoryview(memory := self.mapped())
             if self._places is None:
-                base, found = self._header.own_sections()[0].start, view_of(self._header, view).own.places
+                base, found = self._header.own_sections()[0].start, view_slot(self._header, view).own.places
                 self._places = {name: (base + start, size) for name, (start, size) in found.items()}
         except (OSError, ValueError, StateError) as error:
             raise StateUnavailable(f"restore: cannot read {self._name}: {error}") from error

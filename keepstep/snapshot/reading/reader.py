@@ -12,20 +12,29 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.snapshot.formats.layout import specs_from_json
-from keepstep.snapshot.formats.slots import Header, Part, SlotPart, headers, map_slot, view_of
+from keepstep.snapshot.formats.slots import SectionKind, SlotHeader, SlotSection, iter_headers, map_slot, view_slot
 from keepstep.snapshot.reading.mapped_files import MappedFile
-from keepstep.snapshot.reading.remote_shards import DESCRIPTION, SUMMARY, Elsewhere, OldRank, copies_in, describe, described_tree, own_parts
-from keepstep.snapshot.reading.resize_summary import Summary, summarize
-from keepstep.state.saved_arrays import Holder, LazyList, SavedArray
-from keepstep.state.tree import StateError, StateUnavailable, unflatten
+from keepstep.snapshot.reading.remote_shards import (
+    DESCRIPTION,
+    SUMMARY,
+    RemoteArraySource,
+    RemoteCopies,
+    describe_section,
+    index_local_sections,
+    list_copies,
+    parse_description,
+)
+from keepstep.snapshot.reading.resize_summary import OldRankSummary, summarize_rank
+from keepstep.state.saved_arrays import ArraySource, LazyList, SavedArray
+from keepstep.state.tree import StateError, StateUnavailable, unflatten_tree
 
 
-class OldRanks(LazyList):
+class OldRankTrees(LazyList):
     """The own trees of the ``count`` ranks before a resize. Other nodes have those that are not ``here``. Raises OSError.
 
     ``progress`` is called after each description. Its methods raise StateUnavailable."""
 
-    def __init__(self, count: int, here: dict[int, tuple[Path, Header]], elsewhere: Elsewhere, progress: Callable[[], None]) -> None:
+    def __init__(self, count: int, here: dict[int, tuple[Path, SlotHeader]], elsewhere: RemoteCopies, progress: Callable[[], None]) -> None:
         self._count, self._here, self._elsewhere, self._progress = count, here, elsewhere, progress
         self._files = {old: MappedFile(path, None, header) for old, (path, header) in here.items()}
         self._trees: dict[int, Any] = {}
@@ -36,19 +45,19 @@ class OldRanks(LazyList):
     def __getitem__(self, old: Any) -> Any:
         return self.trees([range(self._count)[old]])[old]
 
-    def holder(self, old: int) -> Holder:
-        return self._files.get(old) or OldRank(self._elsewhere, old)
+    def holder(self, old: int) -> ArraySource:
+        return self._files.get(old) or RemoteArraySource(self._elsewhere, old)
 
-    def summaries(self) -> list[Summary]:
+    def summaries(self) -> list[OldRankSummary]:
         if len(self._here) == self._count:  # a job on one node has no relay
-            return [summarize(old, tree)[0] for old, tree in enumerate(self)]
-        return [Summary(*json.loads(bytes(text))) for text in self._elsewhere.ask([(old, *SUMMARY) for old in range(self._count)])]
+            return [summarize_rank(old, tree)[0] for old, tree in enumerate(self)]
+        return [OldRankSummary(*json.loads(bytes(text))) for text in self._elsewhere.ask([(old, *SUMMARY) for old in range(self._count)])]
 
     def trees(self, ranks: Sequence[int]) -> dict[int, Any]:
         new = [old for old in ranks if old not in self._trees]
         try:
             for old in filter(self._here.__contains__, new):
-                self._add(old, describe(view_of(self._here[old][1], memoryview(self._files[old].mapped())).own))
+                self._add(old, describe_section(view_slot(self._here[old][1], memoryview(self._files[old].mapped())).own))
             if others := [old for old in new if old not in self._here]:
                 for old, description in zip(others, self._elsewhere.ask([(old, *DESCRIPTION) for old in others]), strict=True):
                     self._add(old, bytes(description))
@@ -59,49 +68,56 @@ class OldRanks(LazyList):
         return {old: self._trees[old] for old in ranks}
 
     def _add(self, old: int, description: bytes) -> None:
-        self._trees[old] = described_tree(description, self.holder(old))
+        self._trees[old] = parse_description(description, self.holder(old))
         self._progress()
 
 
 @dataclass(frozen=True)
-class Restored:
+class RestoredState:
     """``shared`` is equal on all ranks, ``own`` belongs to this rank. If another number of ranks saved the state, ``own`` is None and
     ``ranks`` has the own trees of all ranks."""
 
     step: int
     shared: Any
     own: Any
-    ranks: OldRanks | None = None
+    ranks: OldRankTrees | None = None
 
 
-def open_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -> Restored:
+def open_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -> RestoredState:
     """The ``local_ranks`` together hold the shared arrays. Raises StateError and OSError, but does not verify checksums."""
-    slots = {r: (path, header) for r, _, path, header in headers(shm, local_ranks) if header.complete and header.step == step}
+    slots = {r: (path, header) for r, _, path, header in iter_headers(shm, local_ranks) if header.complete and header.step == step}
     if missing := [r for r in local_ranks if r not in slots]:
         raise StateError(f"{shm} has no complete snapshot of rank {missing[0]} at step {step}")
-    return Restored(step, _part(list(slots.values()), Part.SHARED), _part([slots[rank]], Part.OWN))
+    return RestoredState(
+        step, _read_section_tree(list(slots.values()), SectionKind.SHARED), _read_section_tree([slots[rank]], SectionKind.OWN)
+    )
 
 
 def open_copies(
     shm: Path, folder: str, rank: int, world_size: int, saved_by: int | None = None, progress: Callable[[], None] = lambda: None
-) -> Restored:
+) -> RestoredState:
     """Open a folder of copies that the agent has verified. Raises StateError and OSError.
 
     ``saved_by``: the number of ranks that took them, if it may have others too. ``progress``: see OldRanks."""
-    copies = copies_in(shm, folder, saved_by)
+    copies = list_copies(shm, folder, saved_by)
     if not (wholes := [(path, header) for path, header in copies.items() if header.complete]):
         raise StateError(f"{shm / folder} lacks the state that all ranks share")
-    shared, here, step, saved_by = _part(wholes, Part.SHARED), own_parts(copies), wholes[0][1].step, wholes[0][1].world_size
+    shared, here, step, saved_by = (
+        _read_section_tree(wholes, SectionKind.SHARED),
+        index_local_sections(copies),
+        wholes[0][1].step,
+        wholes[0][1].world_size,
+    )
     if saved_by == world_size:
         if rank not in here:
             raise StateError(f"{shm / folder} lacks the state of rank {rank}")
-        return Restored(step, shared, _part([here[rank]], Part.OWN))
-    return Restored(step, shared, None, OldRanks(saved_by, here, Elsewhere(shm, folder), progress))
+        return RestoredState(step, shared, _read_section_tree([here[rank]], SectionKind.OWN))
+    return RestoredState(step, shared, None, OldRankTrees(saved_by, here, RemoteCopies(shm, folder), progress))
 
 
-def _part(slots: Sequence[tuple[Path, Header]], part: Part) -> Any:
+def _read_section_tree(slots: Sequence[tuple[Path, SlotHeader]], part: SectionKind) -> Any:
     """Return the tree of a part whose arrays are divided among ``slots``."""
-    opened = [_opened(path, header, part) for path, header in slots]
+    opened = [_open_section(path, header, part) for path, header in slots]
     first, files = opened[0][0], {name: (file, size) for found, file in opened for name, (_, size) in found.places.items()}
     leaves = []
     for spec in specs_from_json(first.tree.leaves):
@@ -109,10 +125,10 @@ def _part(slots: Sequence[tuple[Path, Header]], part: Part) -> Any:
         if file is None or size != spec.size:
             raise StateError(f"the saved array {spec.path} {'is missing' if file is None else f'has {size} bytes instead of {spec.size}'}")
         leaves.append(SavedArray(spec, file))
-    return unflatten(first.tree.skeleton, leaves)
+    return unflatten_tree(first.tree.skeleton, leaves)
 
 
-def _opened(path: Path, header: Header, part: Part) -> tuple[SlotPart, MappedFile]:
+def _open_section(path: Path, header: SlotHeader, part: SectionKind) -> tuple[SlotSection, MappedFile]:
     with map_slot(path, header) as data:
-        found, base = view_of(header, data).part(part), header.sections(part)[0].start
+        found, base = view_slot(header, data).part(part), header.sections(part)[0].start
     return found, MappedFile(path, {name: (base + start, size) for name, (start, size) in found.places.items()}, header)

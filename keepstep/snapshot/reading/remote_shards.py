@@ -1,7 +1,7 @@
 """How a rank reads the state of old ranks that other nodes keep after a resize. It asks its agent, over a Unix socket.
 
-A request is one line of JSON: a folder of copies, and a list of ``Piece``. The answer has one frame for each piece, or ends with an error.
-A frame has its own checksum, from the node that verified the bytes.
+A request is one line of JSON: a folder of copies, and a list of ``PieceRange``. The answer has one frame for each piece, or ends with an
+error. A frame has its own checksum, from the node that verified the bytes.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.formats.layout import specs_from_json
-from keepstep.snapshot.formats.slots import COMPLETE, OWN_ONLY, Header, SlotPart, read_header
-from keepstep.state.saved_arrays import Range, SavedArray
+from keepstep.snapshot.formats.slots import COMPLETE, OWN_ONLY, SlotHeader, SlotSection, read_header
+from keepstep.state.saved_arrays import ArrayRange, SavedArray
 from keepstep.state.shards import SCATTERED
-from keepstep.state.tree import StateError, StateUnavailable, unflatten
+from keepstep.state.tree import StateError, StateUnavailable, unflatten_tree
 
-Piece = tuple[int, str, int, int]  # an old rank, then a Range of its own part
-DESCRIPTION = Range("", 0, 0)  # stands for the result of ``describe``
-SUMMARY = Range("", 1, 0)  # stands for a ``resize_summary.Summary``
+PieceRange = tuple[int, str, int, int]  # an old rank, then a Range of its own part
+DESCRIPTION = ArrayRange("", 0, 0)  # stands for the result of ``describe_section``
+SUMMARY = ArrayRange("", 1, 0)  # stands for a ``resize_summary.OldRankSummary``
 FRAME = struct.Struct("<?QQ")  # whether it is the text of an error, its size, its xxh3
 SHARED_FILE = "shared"  # in a staged checkpoint
 
 
-def copies_in(shm: Path, folder: str, world_size: int | None) -> dict[Path, Header]:
+def list_copies(shm: Path, folder: str, world_size: int | None) -> dict[Path, SlotHeader]:
     """Return the finished files in a folder of copies or a staged checkpoint, or in the links to it. Raises OSError."""
     held = NodeFiles(shm).held(folder)
     paths = {path.name: path for place in (held, shm / folder) for path in sorted(place.glob("*"))}
@@ -40,38 +40,38 @@ def copies_in(shm: Path, folder: str, world_size: int | None) -> dict[Path, Head
     return {path: each for path, each in found.items() if each.state in (COMPLETE, OWN_ONLY) and world_size in (None, each.world_size)}
 
 
-def own_parts(copies: dict[Path, Header]) -> dict[int, tuple[Path, Header]]:
+def index_local_sections(copies: dict[Path, SlotHeader]) -> dict[int, tuple[Path, SlotHeader]]:
     return {header.rank: (path, header) for path, header in copies.items() if path.name != SHARED_FILE}
 
 
-def compared_paths(part: SlotPart) -> list[str]:
+def compared_paths(part: SlotSection) -> list[str]:
     """Return the arrays that a resize may compare between ranks: all but shards."""
     return [path for path in part.arrays if "/pieces/" not in path and f"/{SCATTERED}/" not in path]
 
 
-def _digests(part: SlotPart) -> dict[str, int]:
+def _digests(part: SlotSection) -> dict[str, int]:
     """Return the checksums with which a resize compares arrays."""
     arrays = part.arrays
     return {path: xxhash.xxh3_64_intdigest(arrays[path]) for path in compared_paths(part)}
 
 
-def describe(part: SlotPart) -> bytes:
+def describe_section(part: SlotSection) -> bytes:
     return json.dumps([part.tree.skeleton, part.tree.leaves, _digests(part)], separators=(",", ":")).encode()
 
 
-def described_tree(description: bytes, holder: Any) -> Any:
-    """Return the tree for a result of ``describe``. ``holder`` may be None if no array will be read. Raises StateError."""
+def parse_description(description: bytes, holder: Any) -> Any:
+    """Return the tree for a result of ``describe_section``. ``holder`` may be None if no array will be read. Raises StateError."""
     skeleton, rows, digests = json.loads(description)
-    return unflatten(skeleton, [SavedArray(spec, holder, digests.get(spec.path)) for spec in specs_from_json(rows)])
+    return unflatten_tree(skeleton, [SavedArray(spec, holder, digests.get(spec.path)) for spec in specs_from_json(rows)])
 
 
-def frame_of(data: bytes | memoryview, is_error: bool = False) -> bytes:
+def frame_header(data: bytes | memoryview, is_error: bool = False) -> bytes:
     """Return what comes before ``data``."""
     return FRAME.pack(is_error, len(data), xxhash.xxh3_64_intdigest(data))
 
 
 @contextlib.contextmanager
-def socket_path(shm: Path) -> Iterator[str]:
+def short_socket_path(shm: Path) -> Iterator[str]:
     """Yield a path of the agent's socket that fits the limit of 107 bytes. Raises OSError."""
     folder = os.open(shm, os.O_PATH)
     try:
@@ -81,26 +81,26 @@ def socket_path(shm: Path) -> Iterator[str]:
 
 
 @dataclass(frozen=True)
-class Elsewhere:
+class RemoteCopies:
     """The copies in ``folder`` of the job's other nodes."""
 
     shm: Path
     folder: str
 
-    def ask(self, pieces: Sequence[Piece]) -> Iterator[memoryview]:
+    def ask(self, pieces: Sequence[PieceRange]) -> Iterator[memoryview]:
         """Yield the verified bytes of each piece, valid until the next one. Raises StateUnavailable."""
         try:
             with socket.socket(socket.AF_UNIX) as connection:
-                with socket_path(self.shm) as path:
+                with short_socket_path(self.shm) as path:
                     connection.connect(path)
                 connection.sendall(json.dumps([self.folder, pieces]).encode() + b"\n", socket.MSG_NOSIGNAL)
                 with connection.makefile("rb") as stream:
-                    yield from _frames(stream, len(pieces))
+                    yield from _read_frames(stream, len(pieces))
         except (StateError, OSError) as error:
             raise StateUnavailable(f"restore: cannot read the state that other nodes keep: {error}") from error
 
 
-def _frames(stream: BinaryIO, count: int) -> Iterator[memoryview]:
+def _read_frames(stream: BinaryIO, count: int) -> Iterator[memoryview]:
     buffer = memoryview(bytearray())
     for _ in range(count):
         if len(head := stream.read(FRAME.size)) < FRAME.size:
@@ -116,11 +116,11 @@ def _frames(stream: BinaryIO, count: int) -> Iterator[memoryview]:
 
 
 @dataclass(frozen=True)
-class OldRank:
+class RemoteArraySource:
     """Holds the own arrays of an old rank that another node keeps."""
 
-    elsewhere: Elsewhere
+    elsewhere: RemoteCopies
     rank: int
 
-    def read(self, ranges: Sequence[Range]) -> Iterator[memoryview]:
+    def read(self, ranges: Sequence[ArrayRange]) -> Iterator[memoryview]:
         return self.elsewhere.ask([(self.rank, *wanted) for wanted in ranges])

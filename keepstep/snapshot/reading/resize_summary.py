@@ -1,7 +1,8 @@
 """Lets a new rank in a resize read a few old ranks' descriptions instead of all. PURE.
 
-Old ranks have the same form if their trees are equal apart from where their shards lie, and from what may differ between ranks. One of
-them can then stand for all. ``elastic.adapt`` decides the same for such a sample as for all ranks, and summaries locate the other shards.
+Old ranks have the same form if their trees are equal apart from where their shards lie, and from what may differ between ranks. One of them
+can then stand for all. ``elastic.adapt_local_state`` decides the same for such a sample as for all ranks, and summaries locate the other
+shards.
 """
 
 from __future__ import annotations
@@ -14,34 +15,34 @@ from typing import Any, NamedTuple
 import xxhash
 
 from keepstep.state.rank_local import ON_RESIZE
-from keepstep.state.saved_arrays import Holder, SavedArray
-from keepstep.state.saved_stages import own_states
-from keepstep.state.shards import SHARDED, Places, Spread, is_sharded
+from keepstep.state.saved_arrays import ArraySource, SavedArray
+from keepstep.state.saved_stages import list_local_states
+from keepstep.state.shards import SHARDED, DistributedPieces, ShardLocations, is_sharded_node
 from keepstep.state.tree import SCALARS, StateUnavailable
 
 
-class Summary(NamedTuple):
+class OldRankSummary(NamedTuple):
     """What all new ranks learn about an old one. It is sent as JSON."""
 
     form: int  # a checksum
     free: list[int]  # a checksum of each value that may differ between ranks, such as a random generator
     boxes: list[list[list[int]]]  # [offset, shape] of its pieces; once for all arrays that are sharded alike
-    has_lead: bool  # see ``OwnState.lead``
+    has_lead: bool  # see ``RankLocalState.lead``
 
 
-def summarize(rank: int, tree: dict[str, Any]) -> tuple[Summary, dict[SavedArray, int]]:
+def summarize_rank(rank: int, tree: dict[str, Any]) -> tuple[OldRankSummary, dict[SavedArray, int]]:
     """Return (the summary of an old rank's own tree, the index of each piece in its ``boxes``). Arrays count by their digests."""
-    outline, form, free, stages = _Outline(rank), [], [], own_states(tree)
+    outline, form, free, stages = _OutlineBuilder(rank), [], [], list_local_states(tree)
     for generators, own in stages:
         loose = {name: part for name, part in own.parts.items() if name in generators or name in own.lead}
         refused = [key for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]
         form.append((list(loose), own.lead, list(own.random), refused, outline.of(own.parts | dict.fromkeys(loose))))
-        free += [_checksum(_Outline(rank).of(value)) for value in (*loose.values(), *own.random.values())]
+        free += [_checksum(_OutlineBuilder(rank).of(value)) for value in (*loose.values(), *own.random.values())]
     boxes = [[list(offset), list(shape)] for *_, offset, shape in outline.boxes]
-    return Summary(_checksum(form), free, boxes, any(own.lead for _, own in stages)), outline.pieces
+    return OldRankSummary(_checksum(form), free, boxes, any(own.lead for _, own in stages)), outline.pieces
 
 
-class _Outline:
+class _OutlineBuilder:
     """Turns a tree into plain values, with an index in place of each piece's box."""
 
     def __init__(self, rank: int) -> None:
@@ -50,7 +51,7 @@ class _Outline:
         self.pieces: dict[SavedArray, int] = {}
 
     def of(self, node: Any) -> Any:
-        if is_sharded(node):
+        if is_sharded_node(node):
             layout = tuple(node[SHARDED]), tuple(node["placements"])
             return SHARDED, layout, [self._piece(layout, offset, array) for offset, array in node["pieces"]]
         if isinstance(node, dict):
@@ -71,12 +72,12 @@ def _checksum(outline: Any) -> int:
     return xxhash.xxh3_64_intdigest(repr(outline).encode())
 
 
-class Sample:
+class OldRankSample:
     """The old ranks that the new ``rank`` reads, as ``ranks``. What differs between any two old ranks also differs between two of these.
 
     New ranks choose different ones where they can, or all would ask the same node."""
 
-    def __init__(self, summaries: Sequence[Summary], rank: int, world_size: int) -> None:
+    def __init__(self, summaries: Sequence[OldRankSummary], rank: int, world_size: int) -> None:
         self._summaries, self._near, base = summaries, rank * len(summaries) // world_size, rank % len(summaries)
         forms: dict[int, list[int]] = defaultdict(list, {summaries[base].form: []})
         for old, summary in enumerate(summaries):
@@ -92,28 +93,28 @@ class Sample:
                 chosen.append(next((old for old in others if summaries[old].free[i] != value), first))
         self.ranks = list(dict.fromkeys(chosen))
 
-    def complete(self, joined: Any, trees: dict[int, Any], holder: Callable[[int], Holder]) -> None:
+    def complete(self, joined: Any, trees: dict[int, Any], holder: Callable[[int], ArraySource]) -> None:
         """Give the shards in ``joined`` the pieces of all old ranks. It was joined from ``trees``, those of ``ranks``.
 
         Raises StateUnavailable."""
 
         @cache
-        def places(first: int, index: int) -> Places:
-            return Places([(old, *self._summaries[old].boxes[index]) for old in self._stands_for[first]], self._near)
+        def places(first: int, index: int) -> ShardLocations:
+            return ShardLocations([(old, *self._summaries[old].boxes[index]) for old in self._stands_for[first]], self._near)
 
-        known: dict[SavedArray, Places] = {}
+        known: dict[SavedArray, ShardLocations] = {}
         for first in self._stands_for:
-            summary, pieces = summarize(first, trees[first])
+            summary, pieces = summarize_rank(first, trees[first])
             if summary != self._summaries[first]:
                 raise StateUnavailable(f"restore: the state of rank {first} does not match its summary")
             known |= {array: places(first, index) for array, index in pieces.items()}
-        _spread(joined, known, holder)
+        _distribute_pieces(joined, known, holder)
 
 
-def _spread(node: Any, known: dict[SavedArray, Places], holder: Callable[[int], Holder]) -> None:
-    if is_sharded(node):
+def _distribute_pieces(node: Any, known: dict[SavedArray, ShardLocations], holder: Callable[[int], ArraySource]) -> None:
+    if is_sharded_node(node):
         if sources := [(array, known[array]) for _, array in node["pieces"] if array in known]:
-            node["pieces"] = Spread(sources, holder)
+            node["pieces"] = DistributedPieces(sources, holder)
     elif isinstance(node, dict | list | tuple):
         for value in node.values() if isinstance(node, dict) else node:
-            _spread(value, known, holder)
+            _distribute_pieces(value, known, holder)

@@ -15,9 +15,9 @@ from typing import Any
 
 from keepstep.accelerators import vendors
 from keepstep.accelerators.torch_build import accelerator_type
-from keepstep.snapshot.transfer.host_copy import Copier
+from keepstep.snapshot.transfer.host_copy import ArrayCopier
 
-Parts = Iterable[tuple[Sequence[Any], Copier]]  # (arrays, their copier)
+SectionCopies = Iterable[tuple[Sequence[Any], ArrayCopier]]  # (arrays, their copier)
 POLL_S = 0.002
 NOT_LOCKED = (
     "keepstep: Cannot page-lock the memory of snapshots ({problem}). Snapshots still work, but pause training for longer. "
@@ -32,24 +32,24 @@ def devices_of(arrays: Sequence[Any]) -> set[Any]:
     return {device for device in {array.device for array in arrays if not getattr(array, "is_cpu", True)} if device.type == kind}
 
 
-def any_pinned(arrays: Sequence[Any]) -> bool:
+def has_pinned_tensor(arrays: Sequence[Any]) -> bool:
     """Whether a tensor is in pinned host memory, which a copy from a device may still be filling."""
     return any(array.is_pinned() for array in arrays if getattr(array, "is_cpu", False))
 
 
-def download(parts: Parts, devices: set[Any], is_locked: bool) -> list[Any]:
+def copy_to_host(parts: SectionCopies, devices: set[Any], is_locked: bool) -> list[Any]:
     """Copy the tensors on ``devices``, and wait. Return the arrays of all parts, with targets instead of those."""
     torch = sys.modules["torch"]
     for device in devices:
         torch.accelerator.synchronize(device)  # the script may still write on streams that we don't know
     with torch.no_grad():
-        result = _queue(parts, devices, is_locked)
+        result = _queue_copies(parts, devices, is_locked)
     for device in devices:
         torch.accelerator.synchronize(device)
     return result
 
 
-def _queue(parts: Parts, devices: set[Any], is_locked: bool) -> list[Any]:
+def _queue_copies(parts: SectionCopies, devices: set[Any], is_locked: bool) -> list[Any]:
     result: list[Any] = []
     for arrays, copier in parts:
         first = len(result)
@@ -61,7 +61,7 @@ def _queue(parts: Parts, devices: set[Any], is_locked: bool) -> list[Any]:
     return result
 
 
-class SideDownload:
+class SideStreamCopy:
     """A download that another thread queues on side streams, after all that the creating thread has queued so far.
 
     ``holds`` has two timed events for each stream that had to wait for it."""
@@ -79,9 +79,9 @@ class SideDownload:
             self._torch.accelerator.set_stream(_side_stream(device))
             _side_stream(device).wait_event(ready)
 
-    def queue(self, parts: Parts, is_locked: bool) -> list[Any]:
-        """Like ``download``, without the wait. It copies tensors on the host at once, so that no live tensor is returned."""
-        arrays = _queue(parts, {*self._ready, self._torch.device("cpu")}, is_locked)
+    def queue(self, parts: SectionCopies, is_locked: bool) -> list[Any]:
+        """Like ``copy_to_host``, without the wait. It copies tensors on the host at once, so that no live tensor is returned."""
+        arrays = _queue_copies(parts, {*self._ready, self._torch.device("cpu")}, is_locked)
         # What is still on a device is in the slot already. If the slot's copy is damaged, it is too late to repair it.
         return [one if getattr(one, "is_cpu", True) else self._torch.empty(0, device="meta") for one in arrays]
 
@@ -132,7 +132,7 @@ class PageLock:
             thread.start()
             thread.join()
 
-    def _lock(self, vendor: vendors.Vendor, memory: mmap.mmap, device: Any) -> None:
+    def _lock(self, vendor: vendors.GpuVendor, memory: mmap.mmap, device: Any) -> None:
         address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
         try:
             with _using_device(device):  # a new thread would start GPU 0
@@ -152,7 +152,7 @@ def _using_device(device: Any) -> Any:
     return using(device.index)
 
 
-def _unlock(vendor: vendors.Vendor, address: int, memory: mmap.mmap, device: Any, owner: int) -> None:
+def _unlock(vendor: vendors.GpuVendor, address: int, memory: mmap.mmap, device: Any, owner: int) -> None:
     if os.getpid() != owner:  # a fork must not call the driver, nor unmap addresses that it may have reused
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(memory))
         return

@@ -17,7 +17,7 @@ WORDS = 1 << 21  # per chunk; its keys and its products take 16 MiB of the devic
 SEED = 0x4B53  # of the keys, so that ranks can compare their fingerprints
 
 
-def fingerprints(tensors: Mapping[int, Any]) -> dict[int, Hashable]:
+def fingerprint_tensors(tensors: Mapping[int, Any]) -> dict[int, Hashable]:
     """Return the fingerprints of those tensors that can have one. It runs on the current stream, and waits once for each device."""
     torch = sys.modules["torch"]
     by_device: dict[Any, dict[int, Any]] = defaultdict(dict)

@@ -17,10 +17,10 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.snapshot.formats.blocks import BLOCK, SUM, block_sums
-from keepstep.snapshot.formats.layout import LARGE, Layout
-from keepstep.snapshot.transfer.fingerprint import fingerprints
-from keepstep.snapshot.transfer.frozen_arrays import Content, Frozen
+from keepstep.snapshot.formats.blocks import BLOCK, SUM, block_checksums
+from keepstep.snapshot.formats.layout import LARGE, SafetensorsLayout
+from keepstep.snapshot.transfer.fingerprint import fingerprint_tensors
+from keepstep.snapshot.transfer.frozen_arrays import ArrayContent, FrozenArrayDetector
 from keepstep.state.tree import LeafSpec, numpy_type
 
 _LIBC = ctypes.cdll.msvcrt if hasattr(ctypes, "WinDLL") else ctypes.CDLL(None)
@@ -46,7 +46,7 @@ class _LargeArray:
     path: str
 
 
-class _Sums:
+class _ImageChecksums:
     """The checksums of an image that is filled from its start."""
 
     def __init__(self, image: memoryview) -> None:
@@ -55,32 +55,34 @@ class _Sums:
     def filled(self, end: int) -> None:
         end -= end % BLOCK
         if end > self._done:
-            self._sums += block_sums(self._image[self._done : end])
+            self._sums += block_checksums(self._image[self._done : end])
             self._done = end
 
     def result(self) -> bytes:
-        return bytes(self._sums) + block_sums(self._image[self._done :])
+        return bytes(self._sums) + block_checksums(self._image[self._done :])
 
 
-class Copier:
+class ArrayCopier:
     """Writes a safetensors image of ``size`` bytes at offset ``base`` of ``memory``. ``copy`` takes arrays in the order of ``specs``.
 
     ``targets`` has the view that each array goes to, by index. Pass that view instead of an array that is already there.
     ``written`` counts the bytes of arrays that the last copy had to write."""
 
-    def __init__(self, memory: mmap.mmap, base: int, size: int, specs: Sequence[LeafSpec], layout: Layout, frozen: Frozen) -> None:
+    def __init__(
+        self, memory: mmap.mmap, base: int, size: int, specs: Sequence[LeafSpec], layout: SafetensorsLayout, frozen: FrozenArrayDetector
+    ) -> None:
         self._memory, self._frozen, self._layout = memory, frozen, layout
         self._view = memoryview(memory)[base : base + size]
         self._address = ctypes.addressof(ctypes.c_char.from_buffer(memory, base))
         self.targets: dict[int, Any] = {}
         self._work = self._batches(base, specs, layout)
         self._large = [batch for batch in self._work if isinstance(batch, _LargeArray)]
-        self._held: dict[int, Content] = {}  # what the last copy left in the image, by index
+        self._held: dict[int, ArrayContent] = {}  # what the last copy left in the image, by index
         self._fingerprints: dict[int, Hashable] = {}  # from ``missing``, for the next copy
         self._present: set[int] = set()  # likewise
         self.written = 0
 
-    def _batches(self, base: int, specs: Sequence[LeafSpec], layout: Layout) -> list[_SmallArrays | _LargeArray]:
+    def _batches(self, base: int, specs: Sequence[LeafSpec], layout: SafetensorsLayout) -> list[_SmallArrays | _LargeArray]:
         work: list[_SmallArrays | _LargeArray] = []
         for i in sorted((i for i, s in enumerate(specs) if s.size), key=lambda i: layout.offsets[i]):
             spec, start = specs[i], layout.offsets[i]
@@ -104,7 +106,7 @@ class Copier:
 
         It reads frozen tensors on the current stream, and then waits for it."""
         frozen = [batch for batch in self._large if batch.path in self._frozen.paths and not getattr(arrays[batch.index], "is_cpu", True)]
-        found = self._fingerprints = fingerprints({batch.index: arrays[batch.index] for batch in frozen}) if frozen else {}
+        found = self._fingerprints = fingerprint_tensors({batch.index: arrays[batch.index] for batch in frozen}) if frozen else {}
         known = {batch.index: self._frozen.content_of(batch.path, found[batch.index]) for batch in frozen if batch.index in found}
         self._present = {i for i, content in known.items() if content is not None and content == self._held.get(i)}
         return {i: view for i, view in self.targets.items() if i not in self._present}
@@ -129,12 +131,12 @@ class Copier:
                 self._frozen.observe(batch.path, held[batch.index], prints.get(batch.index))
         return sums
 
-    def _copy(self, arrays: Sequence[Any], present: set[int]) -> tuple[bytes, dict[int, Content]]:
+    def _copy(self, arrays: Sequence[Any], present: set[int]) -> tuple[bytes, dict[int, ArrayContent]]:
         """Return the checksums, and the contents of the arrays that may be frozen."""
         prefix, end = self._layout.prefix, self._layout.size
         self._view[: len(prefix)] = prefix
         self._view[end:] = bytes(len(self._view) - end)  # zero the padding, so that equal arrays give equal images
-        sums = _Sums(self._view)
+        sums = _ImageChecksums(self._view)
         for batch in self._work:
             if isinstance(batch, _SmallArrays):
                 _copy_small(batch, arrays)
@@ -145,14 +147,14 @@ class Copier:
         done = sums.result()
         return done, {batch.index: self._content(batch, done) for batch in self._large if batch.path not in self._frozen.changing}
 
-    def _content(self, batch: _LargeArray, sums: bytes) -> Content:
+    def _content(self, batch: _LargeArray, sums: bytes) -> ArrayContent:
         """Take the checksums of the array's own blocks, and hash only its ends, which share blocks with other arrays."""
         first = min(batch.start + -batch.start % BLOCK, batch.end)
         last = max(batch.end - batch.end % BLOCK, first)
-        ends = block_sums(self._view[batch.start : first]) + block_sums(self._view[last : batch.end])
-        return Content((batch.start, batch.end), sums[first // BLOCK * SUM : last // BLOCK * SUM] + ends)
+        ends = block_checksums(self._view[batch.start : first]) + block_checksums(self._view[last : batch.end])
+        return ArrayContent((batch.start, batch.end), sums[first // BLOCK * SUM : last // BLOCK * SUM] + ends)
 
-    def _copy_large(self, batch: _LargeArray, array: Any, sums: _Sums) -> None:
+    def _copy_large(self, batch: _LargeArray, array: Any, sums: _ImageChecksums) -> None:
         source = None if array is batch.view else plain_address(array)
         if source is None and array is not batch.view:
             _assign(batch.view, array)

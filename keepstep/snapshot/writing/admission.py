@@ -12,7 +12,7 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.formats.slots import SLOTS
-from keepstep.snapshot.writing.memory_reclaim import reclaim
+from keepstep.snapshot.writing.memory_reclaim import reclaim_memory
 from keepstep.state.tree import StateError
 from keepstep.system.free_memory import MARGIN, free_bytes
 
@@ -29,26 +29,28 @@ class NoRoomForSnapshots(StateError):
     """Not even one snapshot fits into memory, so there can be no checkpoint either. The script is not to blame."""
 
 
-def slots_that_fit(shm: Path, size: int, local_ranks: int) -> int:
+def count_fitting_slots(shm: Path, size: int, local_ranks: int) -> int:
     """Return how many slots of ``size`` bytes each local rank may have, at most SLOTS, including existing ones. Raises OSError."""
     each = size * max(1, local_ranks)
-    reclaim(shm, (SLOTS * each - _count_held(shm)) * MARGIN)
-    return min(SLOTS, int(_room(shm) // each)) or int(_room(shm, evict=True) >= each)  # without any slot, the job would fail
+    reclaim_memory(shm, (SLOTS * each - _count_held(shm)) * MARGIN)
+    return min(SLOTS, int(_capacity_bytes(shm) // each)) or int(
+        _capacity_bytes(shm, evict=True) >= each
+    )  # without any slot, the job would fail
 
 
-def check_room_for_parity(shm: Path, sizes: Mapping[int, int], parity: int) -> None:
+def check_parity_capacity(shm: Path, sizes: Mapping[int, int], parity: int) -> None:
     """Raise StateError unless ``parity`` more bytes leave room for two slots per rank. ``sizes``: the bytes of a slot, by rank.
 
     Without a second slot, any failure would go back to a checkpoint. Without parity, only the loss of a node does."""
     files = NodeFiles(shm)
     slots = sum(size * max(0, 2 - sum(files.snapshot(rank, slot).exists() for slot in range(SLOTS))) for rank, size in sizes.items())
     wanted = (slots + parity) * MARGIN
-    if (missing := wanted - reclaim(shm, wanted)) > 0:
+    if (missing := wanted - reclaim_memory(shm, wanted)) > 0:
         remedy = f"Enlarge shared memory ({shm.parent}) and the memory limit, or use more nodes"
         raise StateError(f"a node lacks {math.ceil(missing / 2**20):,} MiB of memory for it. {remedy}")
 
 
-def _room(shm: Path, evict: bool = False) -> float:
+def _capacity_bytes(shm: Path, evict: bool = False) -> float:
     held = _count_held(shm)
     return free_bytes(shm, evict) / MARGIN + held
 
@@ -62,11 +64,11 @@ def _count_held(shm: Path) -> int:
     return held
 
 
-def no_room(shm: Path, size: int, local_ranks: int, error: OSError | None = None) -> NoRoomForSnapshots:
+def no_capacity_error(shm: Path, size: int, local_ranks: int, error: OSError | None = None) -> NoRoomForSnapshots:
     """Return the error for a rank that cannot have one slot of ``size`` bytes. ``error``: why writing it failed."""
     needed = size * max(1, local_ranks) * MARGIN / 2**20
     try:
-        there = f"{_room(shm, evict=True) * MARGIN / 2**20:,.0f} MiB are available"
+        there = f"{_capacity_bytes(shm, evict=True) * MARGIN / 2**20:,.0f} MiB are available"
     except OSError as unreadable:
         there, error = "its folder cannot be read", unreadable
     return NoRoomForSnapshots(

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from keepstep.snapshot.formats.slots import Header
+from keepstep.snapshot.formats.slots import SlotHeader
 from keepstep.snapshot.transfer.device_to_host import devices_of
-from keepstep.snapshot.transfer.host_copy import Copier
-from keepstep.snapshot.writing.plan import Plan
+from keepstep.snapshot.transfer.host_copy import ArrayCopier
+from keepstep.snapshot.writing.plan import SlotPlan
 from keepstep.snapshot.writing.slot_file import SlotFile
 
 
-class Draft:
+class SnapshotDraft:
     """``arrays`` are live, those of the shared part first. Nothing happens to the slot until ``open``, which any thread may call.
 
     ``cold``: memory had to be reserved or page-locked. ``written`` counts bytes."""
 
-    def __init__(self, slot: SlotFile, header: Header, plan: Plan, arrays: list[Any], texts: tuple[bytes, bytes]) -> None:
+    def __init__(self, slot: SlotFile, header: SlotHeader, plan: SlotPlan, arrays: list[Any], texts: tuple[bytes, bytes]) -> None:
         self.slot, self.header, self.arrays = slot, header, arrays
         self._plan, self._texts = plan, texts
         self.specs = plan.shared.specs + plan.own.specs
@@ -29,7 +29,7 @@ class Draft:
         self.cold = self.slot.reserve(self.header.end, self._plan, self.devices)
         self.slot.begin(self.header)
 
-    def parts(self, arrays: Sequence[Any]) -> list[tuple[Sequence[Any], Copier]]:
+    def parts(self, arrays: Sequence[Any]) -> list[tuple[Sequence[Any], ArrayCopier]]:
         """Return (arrays, their copier) of both parts."""
         count, (shared, own) = len(self._plan.shared.specs), self.slot.copiers
         return [(arrays[:count], shared), (arrays[count:], own)]

@@ -75,6 +75,6 @@ def smallest_interval(stall: float, allowed: float) -> int:
     return max(1, min(1 << 20, math.ceil(stall / allowed))) if allowed > 0 else 1 << 20
 
 
-def decides_at(step: int) -> bool:
+def is_decision_step(step: int) -> bool:
     """Whether the interval is decided at this step: at 8, 16, 32, and then every 64 steps."""
     return step % STEPS_BETWEEN_DECISIONS == 0 or (FIRST_DECISION_STEP <= step < STEPS_BETWEEN_DECISIONS and step & (step - 1) == 0)

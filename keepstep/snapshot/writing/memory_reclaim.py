@@ -25,7 +25,7 @@ WINDOW_S = 600.0  # all waits in this time share WAIT_S, so that a frozen or fal
 _waits: list[tuple[float, float]] = []  # start and duration
 
 
-def reclaim(shm: Path, wanted: float) -> int:
+def reclaim_memory(shm: Path, wanted: float) -> int:
     """Return ``free_bytes``. If these are fewer than ``wanted``, let copies give way first. Raises OSError."""
     if (free := free_bytes(shm)) >= wanted:
         return free
@@ -38,11 +38,11 @@ def reclaim(shm: Path, wanted: float) -> int:
                 holder.send(REQUEST.pack(wanted), socket.MSG_NOSIGNAL)
                 holders.register(holder, selectors.EVENT_READ)
         if holders.get_map():
-            _await_room(shm, wanted, holders)
+            _await_free_bytes(shm, wanted, holders)
     return free_bytes(shm)
 
 
-def _await_room(shm: Path, wanted: float, holders: selectors.BaseSelector) -> None:
+def _await_free_bytes(shm: Path, wanted: float, holders: selectors.BaseSelector) -> None:
     begun = time.monotonic()
     _waits[:] = [(start, seconds) for start, seconds in _waits if start > begun - WINDOW_S]
     deadline = begun + WAIT_S - sum(seconds for _, seconds in _waits)

@@ -14,7 +14,7 @@ import threading
 import time
 from collections import deque
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.snapshot.writing.handshake import RANK_GREETING, open_connection
 
 MAX_BYTES = 4 << 20  # larger own state, such as shards, is protected by parity
@@ -24,10 +24,10 @@ HANDSHAKE_S = 30.0
 BACKLOG = 3  # the newest snapshots wait for the handshake, as many as the inbox keeps
 
 
-class Neighbor:
+class NeighborSender:
     """The connection to the next node. If that node is slow or gone, it misses snapshots, and training continues."""
 
-    def __init__(self, address: InboxAddress) -> None:
+    def __init__(self, address: PeerAddress) -> None:
         self._address = address
         self._socket: socket.socket | None = None
         self._unsent = memoryview(b"")

@@ -1,7 +1,7 @@
 """Remembers the structure of a state tree, so that the next tree with the same structure is read much faster. PURE.
 
-``Outline.read`` returns None unless the known skeleton reproduces the tree exactly, with the same array types, shapes and layouts. It keeps
-only the structure of earlier trees, so replaced leaves are noticed.
+``TreeOutline.read`` returns None unless the known skeleton reproduces the tree exactly, with the same array types, shapes and layouts. It
+keeps only the structure of earlier trees, so replaced leaves are noticed.
 """
 
 from __future__ import annotations
@@ -10,16 +10,16 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import eq
 from typing import Any
 
-from keepstep.state.tree import MAPPINGS, SHARDED, Packed, are_scalars
+from keepstep.state.tree import MAPPINGS, SHARDED, PackedArrays, are_scalars
 
-_Read = Callable[[Any, list[Any], list[Any]], bool]
+_LeafReader = Callable[[Any, list[Any], list[Any]], bool]
 
 
-class Outline:
+class TreeOutline:
     """The structure of a tree with this ``skeleton`` (without scalars) and these ``arrays``."""
 
     def __init__(self, skeleton: Any, arrays: Sequence[Any]) -> None:
-        self._read = _reader(skeleton)
+        self._read = _build_reader(skeleton)
         self._types = list(map(type, arrays))
         self._forms = list(_forms(arrays))
 
@@ -40,31 +40,31 @@ def _forms(arrays: Sequence[Any]) -> Iterator[tuple[Any, Any, Any]]:
     return ((array.dtype, array.shape, getattr(array, "layout", None)) for array in arrays)
 
 
-def _reader(node: Any) -> _Read:
+def _build_reader(node: Any) -> _LeafReader:
     """Return a function that collects the leaves below ``node`` and returns whether the structure matches. Leaf types are checked later."""
     if isinstance(node, list):
-        return _sequence(list, node)
+        return _build_sequence_reader(list, node)
     ((tag, body),) = node.items()
     if tag == "a":
-        return _array
+        return _read_array
     if tag == "v":
-        return _scalar
+        return _read_scalar
     if tag != "t" and any(key == SHARDED for key, _ in body):
-        return _shard(dict(body))
-    return _sequence(tuple, body) if tag == "t" else _mapping(MAPPINGS[tag], body)
+        return _build_shard_reader(dict(body))
+    return _build_sequence_reader(tuple, body) if tag == "t" else _build_mapping_reader(MAPPINGS[tag], body)
 
 
-def _array(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
+def _read_array(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
     arrays.append(value)
     return True
 
 
-def _scalar(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
+def _read_scalar(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
     scalars.append(value)
     return True
 
 
-def _shard(node: dict[str, Any]) -> _Read:
+def _build_shard_reader(node: dict[str, Any]) -> _LeafReader:
     """A large model has thousands of these nodes, so compare each one at once."""
     shape, placements, offsets = node[SHARDED], node["placements"], [offset for offset, _ in node["pieces"]]
 
@@ -80,9 +80,9 @@ def _shard(node: dict[str, Any]) -> _Read:
     return read
 
 
-def _sequence(kind: Any, nodes: Sequence[Any]) -> _Read:
+def _build_sequence_reader(kind: Any, nodes: Sequence[Any]) -> _LeafReader:
     count = len(nodes)
-    below = _below([_reader(node) for node in nodes])
+    below = _combine_readers([_build_reader(node) for node in nodes])
 
     def read(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
         return type(value) is kind and len(value) == count and below(value, arrays, scalars)
@@ -90,14 +90,14 @@ def _sequence(kind: Any, nodes: Sequence[Any]) -> _Read:
     return read
 
 
-def _mapping(kind: Any, items: Sequence[tuple[Any, Any]]) -> _Read:
+def _build_mapping_reader(kind: Any, items: Sequence[tuple[Any, Any]]) -> _LeafReader:
     keys = [key for key, _ in items]
     types = list(map(type, keys))
     numbered = int in types  # True equals 1, but is not allowed as a key
-    below = _below([_reader(node) for _, node in items])
-    known: list[Any] = []  # the form of the last ``Packed`` that fitted
+    below = _combine_readers([_build_reader(node) for _, node in items])
+    known: list[Any] = []  # the form of the last ``PackedArrays`` that fitted
 
-    def read_packed(value: Packed, arrays: list[Any]) -> bool:
+    def read_packed(value: PackedArrays, arrays: list[Any]) -> bool:
         if known != [value.form]:
             found: list[Any] = []
             if not read(value.unpack(), found, []) or list(map(id, found)) != list(map(id, value.arrays)):
@@ -108,7 +108,7 @@ def _mapping(kind: Any, items: Sequence[tuple[Any, Any]]) -> _Read:
 
     def read(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
         if type(value) is not kind:
-            return type(value) is Packed and read_packed(value, arrays)
+            return type(value) is PackedArrays and read_packed(value, arrays)
         found: list[Any] = list(value)
         if found != keys or (numbered and list(map(type, found)) != types):
             return False
@@ -117,7 +117,7 @@ def _mapping(kind: Any, items: Sequence[tuple[Any, Any]]) -> _Read:
     return read
 
 
-def _below(readers: Sequence[_Read]) -> _Read:
+def _combine_readers(readers: Sequence[_LeafReader]) -> _LeafReader:
     """Return a function that reads one value per reader, with fast paths for containers that hold only arrays or only scalars."""
 
     def only_arrays(values: Any, arrays: list[Any], scalars: list[Any]) -> bool:
@@ -131,6 +131,6 @@ def _below(readers: Sequence[_Read]) -> _Read:
     def mixed(values: Any, arrays: list[Any], scalars: list[Any]) -> bool:
         return all(reader(value, arrays, scalars) for reader, value in zip(readers, values, strict=True))
 
-    if all(reader is _array for reader in readers):
+    if all(reader is _read_array for reader in readers):
         return only_arrays
-    return only_scalars if all(reader is _scalar for reader in readers) else mixed
+    return only_scalars if all(reader is _read_scalar for reader in readers) else mixed

@@ -7,27 +7,27 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.snapshot.formats.blocks import block_sums
-from keepstep.snapshot.formats.layout import ALIGN, LARGE, Layout, lay_out, partition, spec_json
-from keepstep.snapshot.transfer.frozen_arrays import Frozen
-from keepstep.snapshot.writing.outline import Outline
-from keepstep.state.tree import LeafSpec, flatten, scalars_json, spec_of
+from keepstep.snapshot.formats.blocks import block_checksums
+from keepstep.snapshot.formats.layout import ALIGN, LARGE, SafetensorsLayout, partition_by_size, plan_layout, specs_to_json
+from keepstep.snapshot.transfer.frozen_arrays import FrozenArrayDetector
+from keepstep.snapshot.writing.outline import TreeOutline
+from keepstep.state.tree import LeafSpec, describe_leaf, encode_scalars, flatten_tree
 
 _FROZEN = b',"frozen":'  # the last key of an own description
 
 
 @dataclass(frozen=True)
-class PartPlan:
+class SectionPlan:
     """The layout of one part of a slot, valid while the state keeps its structure."""
 
-    outline: Outline
+    outline: TreeOutline
     indices: tuple[int, ...]  # indices of the arrays that this rank writes
     specs: tuple[LeafSpec, ...]  # of these arrays
-    layout: Layout
+    layout: SafetensorsLayout
     text: str  # the description without scalars and frozen arrays
     tied: dict[int, int]  # by index: the earlier array that is the same tensor. Only that one is written
     large: tuple[str, ...]  # paths of the large arrays that this rank writes
-    frozen: Frozen
+    frozen: FrozenArrayDetector
 
     def read(self, tree: Any) -> tuple[list[Any], list[Any]] | None:
         """Return the (arrays, scalars) of ``tree``, or None if it needs another plan."""
@@ -37,13 +37,13 @@ class PartPlan:
         return found
 
     def describe(self, scalars: Sequence[Any]) -> bytes:
-        return f'{self.text},"scalars":{scalars_json(scalars)}}}'.encode()
+        return f'{self.text},"scalars":{encode_scalars(scalars)}}}'.encode()
 
 
 @dataclass(frozen=True)
-class Plan:
-    shared: PartPlan
-    own: PartPlan
+class SlotPlan:
+    shared: SectionPlan
+    own: SectionPlan
 
     @property
     def sizes(self) -> tuple[int, int]:
@@ -56,31 +56,33 @@ class Plan:
 
         It lists those of the shared part too: ranks learn them at different steps, and a shared part must be equal on all nodes."""
         maybe = [path for part in (self.shared, self.own) for path in part.large if path not in part.frozen.changing]
-        return self.shared.describe(shared_scalars), self.own.describe(own_scalars)[:-1] + _ending(maybe)
+        return self.shared.describe(shared_scalars), self.own.describe(own_scalars)[:-1] + _encode_frozen_suffix(maybe)
 
     def settle(self, own: bytes) -> bytes:
         """Return the own description with the arrays that the copy has found frozen. Its length stays."""
         found = [path for part in (self.shared, self.own) for path in part.large if path in part.frozen.paths]
-        return (own[: own.rindex(_FROZEN)] + _ending(found)).ljust(len(own))
+        return (own[: own.rindex(_FROZEN)] + _encode_frozen_suffix(found)).ljust(len(own))
 
 
-def plan_part(tree: Any, root: str, part: int, parts: int, frozen: Frozen) -> tuple[PartPlan, tuple[list[Any], list[Any]]]:
+def plan_section(
+    tree: Any, root: str, part: int, parts: int, frozen: FrozenArrayDetector
+) -> tuple[SectionPlan, tuple[list[Any], list[Any]]]:
     """Lay out a tree of which this rank writes one of ``parts`` parts. Return the layout, and its (arrays, scalars)."""
     scalars: list[Any] = []
-    skeleton, leaves = flatten(tree, root, scalars)
-    specs = [spec_of(path, leaf) for path, leaf in leaves]
+    skeleton, leaves = flatten_tree(tree, root, scalars)
+    specs = [describe_leaf(path, leaf) for path, leaf in leaves]
     arrays = [leaf for _, leaf in leaves]
-    tied = _ties(specs, arrays)
-    owner = partition({s.path: s.size for i, s in enumerate(specs) if i not in tied}, parts)
+    tied = _find_tied_arrays(specs, arrays)
+    owner = partition_by_size({s.path: s.size for i, s in enumerate(specs) if i not in tied}, parts)
     indices = tuple(i for i, s in enumerate(specs) if owner.get(s.path) == part)
     chosen = tuple(specs[i] for i in indices)
-    text = f'{{"skeleton":{json.dumps(skeleton)},"leaves":{json.dumps(spec_json(specs))}'
+    text = f'{{"skeleton":{json.dumps(skeleton)},"leaves":{json.dumps(specs_to_json(specs))}'
     text += f',"tied":{json.dumps({specs[i].path: specs[first].path for i, first in tied.items()})}'
     large = tuple(s.path for s in chosen if s.size >= LARGE)
-    return PartPlan(Outline(skeleton, arrays), indices, chosen, lay_out(chosen), text, tied, large, frozen), (arrays, scalars)
+    return SectionPlan(TreeOutline(skeleton, arrays), indices, chosen, plan_layout(chosen), text, tied, large, frozen), (arrays, scalars)
 
 
-def _ties(specs: Sequence[LeafSpec], arrays: Sequence[Any]) -> dict[int, int]:
+def _find_tied_arrays(specs: Sequence[LeafSpec], arrays: Sequence[Any]) -> dict[int, int]:
     firsts: dict[Hashable, int] = {}
     found = {i: firsts.setdefault(_identity(arrays[i]), i) for i, spec in enumerate(specs) if spec.size and spec.kind != "scalar"}
     return {i: first for i, first in found.items() if first != i}
@@ -93,12 +95,12 @@ def _identity(array: Any) -> Hashable:
     return array.__array_interface__["data"][0], array.dtype, array.shape, array.strides
 
 
-def _ending(frozen: list[str]) -> bytes:
+def _encode_frozen_suffix(frozen: list[str]) -> bytes:
     return _FROZEN + json.dumps(frozen).encode() + b"}"
 
 
-def nothing_shared() -> tuple[bytes, bytes]:
+def empty_replicated_section() -> tuple[bytes, bytes]:
     """Return the arrays and the description of an empty shared part."""
-    part, (_, scalars) = plan_part({}, "shared", 0, 1, Frozen())
+    part, (_, scalars) = plan_section({}, "shared", 0, 1, FrozenArrayDetector())
     image = part.layout.prefix + bytes(-part.layout.size % ALIGN)
-    return image, block_sums(memoryview(image)) + part.describe(scalars)
+    return image, block_checksums(memoryview(image)) + part.describe(scalars)

@@ -12,11 +12,11 @@ from typing import Any
 
 import xxhash
 
-from keepstep.protocol.node_files import open_own
-from keepstep.snapshot.formats.slots import AT_PINNED, AT_STATE, COMPLETE, HEADER, NOTHING, PACKED_HEADER, WRITING, Header, read_header
+from keepstep.protocol.node_files import open_owned_file
+from keepstep.snapshot.formats.slots import AT_PINNED, AT_STATE, COMPLETE, HEADER, NOTHING, PACKED_HEADER, WRITING, SlotHeader, read_header
 from keepstep.snapshot.transfer.device_to_host import PageLock
-from keepstep.snapshot.transfer.host_copy import Copier
-from keepstep.snapshot.writing.plan import Plan
+from keepstep.snapshot.transfer.host_copy import ArrayCopier
+from keepstep.snapshot.writing.plan import SlotPlan
 from keepstep.system.free_memory import MARGIN, free_bytes
 
 SPARE = 64 * 1024  # bytes; room for a growing description
@@ -30,8 +30,8 @@ class SlotFile:
         self.memory: mmap.mmap | None = None
         self.capacity = 0
         self.header = read_header(path) or NOTHING
-        self._plan: Plan | None = None
-        self._copiers: tuple[Copier, Copier] | None = None
+        self._plan: SlotPlan | None = None
+        self._copiers: tuple[ArrayCopier, ArrayCopier] | None = None
         self._page_lock: PageLock | None = None
 
     @property
@@ -66,7 +66,7 @@ class SlotFile:
         elif self.exists:
             self.header = read_header(self.path) or NOTHING
 
-    def reserve(self, size: int, plan: Plan, devices: set[Any]) -> bool:
+    def reserve(self, size: int, plan: SlotPlan, devices: set[Any]) -> bool:
         """Map at least ``size`` bytes with the layout ``plan``, for copies from ``devices``. Return True if that took or locked memory.
 
         Raises OSError if there is none."""
@@ -80,8 +80,8 @@ class SlotFile:
             _WORD.pack_into(self.memory, AT_STATE, WRITING)
             shared, own = plan.sizes
             self._copiers = (
-                Copier(self.memory, HEADER, shared, plan.shared.specs, plan.shared.layout, plan.shared.frozen),
-                Copier(self.memory, HEADER + shared, own, plan.own.specs, plan.own.layout, plan.own.frozen),
+                ArrayCopier(self.memory, HEADER, shared, plan.shared.specs, plan.shared.layout, plan.shared.frozen),
+                ArrayCopier(self.memory, HEADER + shared, own, plan.own.specs, plan.own.layout, plan.own.frozen),
             )
             self._plan = plan
         return cold
@@ -93,10 +93,10 @@ class SlotFile:
 
     def _map(self, size: int) -> bool:
         self._page_lock, self._plan, self._copiers, self.memory = None, None, None, None  # releases the old mapping
-        fd = open_own(self.path, os.O_RDWR | os.O_CREAT)
+        fd = open_owned_file(self.path, os.O_RDWR | os.O_CREAT)
         try:
             before = os.fstat(fd).st_size
-            self.capacity = max(before, pages(size))
+            self.capacity = max(before, padded_size(size))
             if self.capacity > before:
                 os.posix_fallocate(fd, 0, self.capacity)
             self.memory = mmap.mmap(fd, self.capacity, mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))  # saves page faults
@@ -105,7 +105,7 @@ class SlotFile:
         return self.capacity > before
 
     @property
-    def copiers(self) -> tuple[Copier, Copier]:
+    def copiers(self) -> tuple[ArrayCopier, ArrayCopier]:
         """Those of the shared and the own part, after ``reserve``."""
         assert self._copiers is not None
         return self._copiers
@@ -114,7 +114,7 @@ class SlotFile:
     def is_locked(self) -> bool:
         return self._page_lock is not None and self._page_lock.is_locked
 
-    def begin(self, header: Header) -> None:
+    def begin(self, header: SlotHeader) -> None:
         """Give up what the slot holds. ``fill`` and ``complete`` follow."""
         assert self.memory is not None
         self.header = replace(header, state=WRITING, pinned=False)
@@ -151,11 +151,11 @@ class SlotFile:
         return b"".join((self.memory[:PACKED_HEADER], self.memory[arrays], self.memory[text]))
 
 
-def pages(size: int) -> int:
+def padded_size(size: int) -> int:
     """Return ``size`` plus room for a growing description, rounded up to whole pages, in bytes."""
     return -(-(size + SPARE) // mmap.PAGESIZE) * mmap.PAGESIZE
 
 
-def _put_header(memory: mmap.mmap, header: Header) -> None:
+def _put_header(memory: mmap.mmap, header: SlotHeader) -> None:
     packed = header.pack()
     memory[: len(packed)] = packed

@@ -1,7 +1,7 @@
 """Writes snapshots: it copies the newest training state into shared memory, which outlives the process.
 
 - A pinned slot is never overwritten, nor the newest complete one. For large states, ``slot_rule`` says which slots stay instead.
-  Only the final state of a stage outranks them: see ``make_room``.
+  Only the final state of a stage outranks them: see ``force_free_slot``.
 - A slot becomes COMPLETE only after its last byte.
 - The ranks of a node divide the shared arrays among themselves, so that their slots of one step together hold one copy.
 - Memory is reserved before use, so that a full /dev/shm raises OSError instead of causing SIGBUS.
@@ -18,19 +18,29 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.protocol.round_files import RoundFiles, Verdict
-from keepstep.snapshot.formats.blocks import sums_size
-from keepstep.snapshot.formats.slots import COMPLETE, HEADER, NOTHING, SLOTS, Header, discard_newer, frozen_in, invalidate, slot_path
-from keepstep.snapshot.transfer.device_to_host import download
-from keepstep.snapshot.transfer.frozen_arrays import Frozen
+from keepstep.protocol.round_files import RoundFiles, RoundVerdict
+from keepstep.snapshot.formats.blocks import checksums_size
+from keepstep.snapshot.formats.slots import (
+    COMPLETE,
+    HEADER,
+    NOTHING,
+    SLOTS,
+    SlotHeader,
+    discard_newer,
+    invalidate_snapshot,
+    read_frozen_paths,
+    slot_path,
+)
+from keepstep.snapshot.transfer.device_to_host import copy_to_host
+from keepstep.snapshot.transfer.frozen_arrays import FrozenArrayDetector
 from keepstep.snapshot.writing import slot_rule
-from keepstep.snapshot.writing.admission import slots_that_fit
-from keepstep.snapshot.writing.draft import Draft
-from keepstep.snapshot.writing.neighbor import MAX_BYTES, Neighbor
-from keepstep.snapshot.writing.plan import Plan, plan_part
-from keepstep.snapshot.writing.slot_file import SPARE, SlotFile, pages
+from keepstep.snapshot.writing.admission import count_fitting_slots
+from keepstep.snapshot.writing.draft import SnapshotDraft
+from keepstep.snapshot.writing.neighbor import MAX_BYTES, NeighborSender
+from keepstep.snapshot.writing.plan import SlotPlan, plan_section
+from keepstep.snapshot.writing.slot_file import SPARE, SlotFile, padded_size
 
 ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002
@@ -40,7 +50,7 @@ HELD_WAIT_S = 120.0  # for a checkpoint or a round, if the last snapshot needs i
 
 
 @dataclass(frozen=True)
-class Written:
+class WriteResult:
     """``cold`` means that memory had to be reserved or page-locked, so the duration is not typical."""
 
     pinned: bool
@@ -56,31 +66,31 @@ def _find_owner(folder: Path) -> int | None:
 class SnapshotWriter:
     """Writes the snapshots of one rank. ``restored`` is the newest step from before this generation; newer snapshots are discarded."""
 
-    def __init__(self, shm: Path, place: RankPosition, restored: int, neighbor: InboxAddress | None = None) -> None:
+    def __init__(self, shm: Path, place: RankPosition, restored: int, neighbor: PeerAddress | None = None) -> None:
         discard_newer(shm, [place.rank], restored)
         self._place = place
-        self._neighbor = None if neighbor is None else Neighbor(neighbor)
+        self._neighbor = None if neighbor is None else NeighborSender(neighbor)
         self._slots = [SlotFile(slot_path(shm, place.rank, i)) for i in range(SLOTS)]
-        self._third = ThirdSlot(self._slots)
+        self._third = ThirdSlotAllocator(self._slots)
         self._devices: set[Any] | None = None  # of the newest snapshot, if that was large
         self._sequence = max((slot.header.sequence for slot in self._slots if slot.header.sound), default=0)
-        self._plan: Plan | None = None
-        self._frozen = Frozen(frozen_in(shm, place.rank, restored))
+        self._plan: SlotPlan | None = None
+        self._frozen = FrozenArrayDetector(read_frozen_paths(shm, place.rank, restored))
         self.bytes_written = 0  # by the last snapshot; a slot keeps what has not changed
         self._shm, self._rounds = shm, RoundFiles(shm)
-        self._verdict: Verdict | None = None  # stays valid if a cleaner removes its file
+        self._verdict: RoundVerdict | None = None  # stays valid if a cleaner removes its file
         self._owner, self._folder_wait_s = _find_owner(shm), FOLDER_WAIT_S
         self.shape_changes = 0  # number of times that the state's structure changed
         self.size = 0  # size in bytes of the last slot that was admitted
         self.limit = SLOTS  # number of slots that fit into memory
         self.newest = max((s.header.step for s in self._slots if s.header.complete), default=0)
 
-    def verdict(self) -> Verdict | None:
+    def verdict(self) -> RoundVerdict | None:
         """Return what the agents' rounds have settled, or None if this rank takes part in none."""
         verdict = self._verdict = self._rounds.verdict() or self._verdict
         if verdict is None and any(slot.header.large for slot in self._slots) and self._rounds.has_bell:
             self._rounds.ring()
-            return Verdict()
+            return RoundVerdict()
         return verdict
 
     @property
@@ -118,7 +128,7 @@ class SnapshotWriter:
             return None
         return verdict.agreed if any(slot.header.complete and slot.header.step == verdict.agreed for slot in self._slots) else 0
 
-    def takes(self, step: int, pin: bool, is_last: bool = False) -> bool:
+    def accepts_snapshot(self, step: int, pin: bool, is_last: bool = False) -> bool:
         """Whether a snapshot of ``step`` is of use and has a slot.
 
         A last snapshot, or a checkpoint's without room for a third slot, may wait until a round has compared the ranks' steps."""
@@ -126,18 +136,18 @@ class SnapshotWriter:
             return self._choose(pin) is not None
         self._newest()
         if not is_last and not (pin and not self._pinned()):
-            return slot_rule.wants([slot.header for slot in self._slots], verdict, step) and self._choose(False) is not None
+            return slot_rule.wants_snapshot([slot.header for slot in self._slots], verdict, step) and self._choose(False) is not None
         deadline = time.monotonic() + ROUND_WAIT_S
         while (slot := self._choose(pin)) is None and time.monotonic() < deadline:
             time.sleep(ROUND_POLL_S)
         return slot is not None
 
-    def write(self, step: int, shared: Any, own: Any, pin: bool) -> Written | None:
+    def write(self, step: int, shared: Any, own: Any, pin: bool) -> WriteResult | None:
         """Save the state of ``step`` now. See ``draft``."""
         draft = self.draft(step, shared, own, pin)
         return None if draft is None else self.copy(draft)
 
-    def draft(self, step: int, shared: Any, own: Any, pin: bool, large: bool = False) -> Draft | None:
+    def draft(self, step: int, shared: Any, own: Any, pin: bool, large: bool = False) -> SnapshotDraft | None:
         """Lay out the state of ``step``, and choose its slot. ``shared`` is equal on all ranks, ``own`` belongs to this rank.
 
         ``pin`` protects the slot until an agent unpins it, but has no effect while another slot is pinned. Returns None if no slot is free
@@ -147,8 +157,8 @@ class SnapshotWriter:
         plan, (shared_arrays, shared_scalars), (own_arrays, own_scalars) = self._read_state(shared, own)
         arrays = [shared_arrays[i] for i in plan.shared.indices] + [own_arrays[i] for i in plan.own.indices]
         texts = plan.describe(shared_scalars, own_scalars)
-        sizes = (*plan.sizes, *(sums_size(image) + len(text) for image, text in zip(plan.sizes, texts, strict=True)))
-        needed = pages(HEADER + sum(sizes))
+        sizes = (*plan.sizes, *(checksums_size(image) + len(text) for image, text in zip(plan.sizes, texts, strict=True)))
+        needed = padded_size(HEADER + sum(sizes))
         if needed - SPARE > self.size:
             self._admit(needed)
         slot = self._choose(pin)
@@ -160,18 +170,18 @@ class SnapshotWriter:
         self._sequence += 1
         pin = pin and not self._pinned()
         counts = (self._place.rank, self._place.world_size, step, self._place.generation, self._sequence)
-        header = Header(COMPLETE, pin, *counts, sizes[0], sizes[1], sizes[2], sizes[3], 0, 0)
+        header = SlotHeader(COMPLETE, pin, *counts, sizes[0], sizes[1], sizes[2], sizes[3], 0, 0)
         large = large or (self._neighbor is not None and header.own_bytes > MAX_BYTES) or self.verdict() is not None
-        return Draft(slot, replace(header, large=large), plan, arrays, texts)
+        return SnapshotDraft(slot, replace(header, large=large), plan, arrays, texts)
 
-    def copy(self, draft: Draft) -> Written:
+    def copy(self, draft: SnapshotDraft) -> WriteResult:
         """Copy a draft now, and commit it. Raises OSError if shared memory is full."""
         draft.open()
-        draft.fill(download(draft.parts(draft.arrays), draft.devices, draft.slot.is_locked) if draft.devices else draft.arrays)
+        draft.fill(copy_to_host(draft.parts(draft.arrays), draft.devices, draft.slot.is_locked) if draft.devices else draft.arrays)
         self.commit(draft)
-        return Written(draft.header.pinned, draft.cold)
+        return WriteResult(draft.header.pinned, draft.cold)
 
-    def commit(self, draft: Draft) -> None:
+    def commit(self, draft: SnapshotDraft) -> None:
         """Make a filled slot COMPLETE, and announce it."""
         draft.slot.complete(draft.header.pinned)
         self._devices = draft.devices if draft.header.large else None
@@ -185,8 +195,8 @@ class SnapshotWriter:
         """Check for room before creating or growing a slot, and free slots that no longer fit."""
         self.size = size
         newest = self._newest()
-        has_one = newest is not None and pages(newest.header.end) >= size - SPARE  # however full memory gets, it can reuse that
-        self.limit = min(self.limit, max(has_one, slots_that_fit(self._shm, size, self._place.local_world_size)))
+        has_one = newest is not None and padded_size(newest.header.end) >= size - SPARE  # however full memory gets, it can reuse that
+        self.limit = min(self.limit, max(has_one, count_fitting_slots(self._shm, size, self._place.local_world_size)))
         made = [s for s in self._slots if s.exists]
         for slot in self._spare()[: max(0, len(made) - max(1, self.limit))]:
             slot.drop()
@@ -195,7 +205,7 @@ class SnapshotWriter:
         """Return the existing slots that may be overwritten, best first."""
         newest = self._newest()
         if self.limit > 1 and (verdict := self.verdict()) is not None:
-            return [self._slots[i] for i in slot_rule.free_slots([slot.header for slot in self._slots], verdict)]
+            return [self._slots[i] for i in slot_rule.list_free_slots([slot.header for slot in self._slots], verdict)]
         return self._unheld(newest)
 
     def _unheld(self, newest: SlotFile | None) -> list[SlotFile]:
@@ -213,7 +223,9 @@ class SnapshotWriter:
                 self._third.free(spare[0])
         elif made == SLOTS - 1:
             with contextlib.suppress(OSError):
-                self.limit = max(made, slots_that_fit(self._shm, self.size, self._place.local_world_size))  # parity has its room by now
+                self.limit = max(
+                    made, count_fitting_slots(self._shm, self.size, self._place.local_world_size)
+                )  # parity has its room by now
             if self.limit == SLOTS:
                 self._third.create(self.size - SPARE, self._plan, self._devices)
 
@@ -236,7 +248,7 @@ class SnapshotWriter:
         if 0 < self.limit < SLOTS and self._choose(pin=True) is None:
             self.await_unpin(held_step, HELD_WAIT_S)
 
-    def make_room(self) -> None:
+    def force_free_slot(self) -> None:
         """Wait for a free slot. If none comes, give up the newest unpinned snapshot, or else the oldest pinned one."""
         deadline = time.monotonic() + HELD_WAIT_S
         while self._choose(pin=True) is None and time.monotonic() < deadline:
@@ -244,7 +256,7 @@ class SnapshotWriter:
         held = [slot.header for slot in self._slots if slot.header.complete]
         if held and self._choose(pin=True) is None:
             unpinned = [header.step for header in held if not header.pinned]
-            invalidate(self._shm, self._place.rank, max(unpinned, default=min(header.step for header in held)))
+            invalidate_snapshot(self._shm, self._place.rank, max(unpinned, default=min(header.step for header in held)))
 
     def await_unpin(self, step: int, limit_s: float = UNPIN_WAIT_S) -> None:
         """Wait while ``step`` is the only pinned one."""
@@ -279,7 +291,7 @@ class SnapshotWriter:
             return None
         newest = self._newest()
         if self.limit > 1 and (verdict := self.verdict()) is not None:
-            index = slot_rule.choose([slot.header for slot in self._slots], verdict, self.limit, urgent=pin)
+            index = slot_rule.choose_slot([slot.header for slot in self._slots], verdict, self.limit, urgent=pin)
             return None if index is None else self._slots[index]
         if usable := self._unheld(newest):
             return usable[0]
@@ -288,21 +300,21 @@ class SnapshotWriter:
             return missing[0]
         return newest if self.limit == 1 and pin and not self._pinned() else None
 
-    def _read_state(self, shared: Any, own: Any) -> tuple[Plan, tuple[list[Any], list[Any]], tuple[list[Any], list[Any]]]:
+    def _read_state(self, shared: Any, own: Any) -> tuple[SlotPlan, tuple[list[Any], list[Any]], tuple[list[Any], list[Any]]]:
         """Return (layout, (arrays, scalars) of the shared part, (arrays, scalars) of the own part)."""
         if self._plan is not None:
             known, mine = self._plan.shared.read(shared), self._plan.own.read(own)
             if known is not None and mine is not None:
                 return self._plan, known, mine
         place = self._place
-        shared_part, known = plan_part(shared, "shared", place.local_rank, place.local_world_size, self._frozen)
-        own_part, mine = plan_part(own, "own", 0, 1, self._frozen)
-        self._plan = Plan(shared_part, own_part)
+        shared_part, known = plan_section(shared, "shared", place.local_rank, place.local_world_size, self._frozen)
+        own_part, mine = plan_section(own, "own", 0, 1, self._frozen)
+        self._plan = SlotPlan(shared_part, own_part)
         self.shape_changes += 1
         return self._plan, known, mine
 
 
-class ThirdSlot:
+class ThirdSlotAllocator:
     """Replaces items of ``slots``. While it ``is_busy`` with one, that one does not exist, and must not be used."""
 
     def __init__(self, slots: list[SlotFile]) -> None:
@@ -323,7 +335,7 @@ class ThirdSlot:
         while self._made:
             index, self._slots[index] = self._made.popitem()
 
-    def create(self, size: int, plan: Plan, devices: set[Any]) -> None:
+    def create(self, size: int, plan: SlotPlan, devices: set[Any]) -> None:
         """Without memory, the slot stays missing."""
         index = next(i for i, slot in enumerate(self._slots) if not slot.exists)
         slot = SlotFile(self._slots[index].path)

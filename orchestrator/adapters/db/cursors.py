@@ -6,29 +6,32 @@ import base64
 import binascii
 import json
 
-from orchestrator.errors import BadCursor
+from orchestrator.errors import BadCursorError
 
-Key = tuple[int | float | str, ...]
+CursorKey = tuple[int | float | str, ...]
 
 
-def encode(kind: str, key: Key) -> str:
+def encode_cursor(kind: str, key: CursorKey) -> str:
     """Return a cursor that continues the list ``kind`` after ``key``."""
     return base64.urlsafe_b64encode(json.dumps([kind, *key], separators=(",", ":")).encode()).decode().rstrip("=")
 
 
-def decode(kind: str, cursor: str, shape: tuple[type, ...]) -> Key:
-    """Return the key in ``cursor``. Raises BadCursor unless ``encode`` made it for the list ``kind`` with a key of types ``shape``."""
+def decode_cursor(kind: str, cursor: str, shape: tuple[type, ...]) -> CursorKey:
+    """Return the key in ``cursor``.
+
+    Raises BadCursor unless ``encode_cursor`` made it for the list ``kind`` with a key of types ``shape``.
+    """
     try:
         padded = cursor.encode("ascii") + b"=" * (-len(cursor) % 4)
         made_for, *key = json.loads(base64.b64decode(padded, altchars=b"-_", validate=True))
     except (ValueError, TypeError, binascii.Error):
         made_for, key = None, []
-    if made_for != kind or tuple(map(type, key)) != shape or not all(map(_storable, key)):
-        raise BadCursor(f"not valid for the list of {kind}; send next_cursor from the previous page unchanged, or leave it out")
+    if made_for != kind or tuple(map(type, key)) != shape or not all(map(_is_storable, key)):
+        raise BadCursorError(f"not valid for the list of {kind}; send next_cursor from the previous page unchanged, or leave it out")
     return tuple(key)
 
 
-def _storable(part: int | float | str) -> bool:
+def _is_storable(part: int | float | str) -> bool:
     """Return whether both databases can compare a column with ``part``."""
     if isinstance(part, str):
         return part.isascii() and part.isprintable()

@@ -10,7 +10,7 @@ from urllib.parse import quote
 from sqlalchemy import URL, Connection, Engine, MetaData, Table, create_engine, delete, insert, select, text
 
 from orchestrator.adapters.db import schema
-from orchestrator.adapters.db.engine import disable_timeouts, reading, writing
+from orchestrator.adapters.db.engine import disable_timeouts, read_transaction, write_transaction
 
 BATCH = 1000  # rows in memory
 
@@ -20,11 +20,11 @@ def copy_database(source: Engine, target: Engine) -> int:
 
     The copy has the schema of the source, even if that is an older one. Raises WrongSchema, also if ``target`` has tables of KeepStep;
     Unavailable."""
-    with reading(source) as reader, writing(target) as writer:
+    with read_transaction(source) as reader, write_transaction(target) as writer:
         if reader.dialect.name == "postgresql":
             reader.execute(text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
             disable_timeouts(reader)
-        schema.create(writer, schema.revision(reader))
+        schema.create_schema(writer, schema.read_revision(reader))
         # Only the migrations know the tables of an older schema. A SQLite file holds nothing but ours.
         tables = MetaData()
         tables.reflect(writer if writer.dialect.name == "sqlite" else reader, only=lambda name, _: name != "alembic_version")

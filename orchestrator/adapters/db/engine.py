@@ -25,10 +25,18 @@ from orchestrator.errors import Unavailable
 WAIT_S = 10
 _MEANWHILE = "; running jobs continue without it"
 _UNDEFINED_TABLE, _READ_ONLY = "42P01", "25006"  # SQLSTATE codes of PostgreSQL
-_SQLITE_OUTAGES = frozenset({
-    sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY,
-    sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_PROTOCOL,
-})  # fmt: skip
+_SQLITE_OUTAGES = frozenset(
+    {
+        sqlite3.SQLITE_BUSY,
+        sqlite3.SQLITE_LOCKED,
+        sqlite3.SQLITE_CANTOPEN,
+        sqlite3.SQLITE_PERM,
+        sqlite3.SQLITE_READONLY,
+        sqlite3.SQLITE_IOERR,
+        sqlite3.SQLITE_FULL,
+        sqlite3.SQLITE_PROTOCOL,
+    }
+)
 _write_locks: WeakKeyDictionary[Engine, threading.Lock] = WeakKeyDictionary()
 _WRITE = "keepstep_write"
 FAILURES: Counter[str] = Counter()  # failed transactions since this process started
@@ -63,9 +71,9 @@ def sqlite_path(url: str | URL) -> Path | None:
 
 
 @contextmanager
-def writing(engine: Engine) -> Iterator[Connection]:
+def write_transaction(engine: Engine) -> Iterator[Connection]:
     """Open a transaction that writes. Raises Unavailable when the database does not respond."""
-    with _outages(), _write_turn(engine), engine.connect().execution_options(**{_WRITE: True}) as connection, connection.begin():
+    with _count_outages(), _write_turn(engine), engine.connect().execution_options(**{_WRITE: True}) as connection, connection.begin():
         yield connection
 
 
@@ -85,16 +93,16 @@ def _write_turn(engine: Engine) -> Iterator[None]:
 
 
 @contextmanager
-def reading(engine: Engine) -> Iterator[Connection]:
+def read_transaction(engine: Engine) -> Iterator[Connection]:
     """Open a transaction that only reads. Raises Unavailable when the database does not respond."""
-    with _outages(), engine.begin() as connection:
+    with _count_outages(), engine.begin() as connection:
         yield connection
 
 
 @contextmanager
-def reading_snapshot(engine: Engine) -> Iterator[Connection]:
-    """Like ``reading``, but all statements see the same moment, as they always do in SQLite."""
-    with _outages(), engine.connect() as connection:
+def snapshot_transaction(engine: Engine) -> Iterator[Connection]:
+    """Like ``read_transaction``, but all statements see the same moment, as they always do in SQLite."""
+    with _count_outages(), engine.connect() as connection:
         if engine.dialect.name == "postgresql":
             connection.execution_options(isolation_level="REPEATABLE READ")
         with connection.begin():
@@ -102,10 +110,10 @@ def reading_snapshot(engine: Engine) -> Iterator[Connection]:
 
 
 @contextmanager
-def _outages() -> Iterator[None]:
+def _count_outages() -> Iterator[None]:
     """Raise Unavailable, and count it, when the database itself fails. Errors in a statement pass unchanged."""
     try:
-        with _translated():
+        with _translate_errors():
             yield
     except Unavailable:
         FAILURES["unavailable"] += 1
@@ -113,7 +121,7 @@ def _outages() -> Iterator[None]:
 
 
 @contextmanager
-def _translated() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
     except TimeoutError as error:

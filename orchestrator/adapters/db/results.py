@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 from sqlalchemy import Select, Table, literal, select
 
-from orchestrator.adapters.db.rows import value
-from orchestrator.errors import Unreadable
+from orchestrator.adapters.db.rows import decode_row
+from orchestrator.errors import UnreadableRecordError
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -20,16 +20,16 @@ def select_without(table: Table, **empty: str) -> Select[Any]:
     return select(*(literal(empty[column.name]).label(column.name) if column.name in empty else column for column in table.columns))
 
 
-def named(table: Table, columns: Sequence[Any]) -> dict[str, Any]:
+def name_columns(table: Table, columns: Sequence[Any]) -> dict[str, Any]:
     return dict(zip(table.columns.keys(), columns, strict=True))
 
 
-def readable(cls: type[T], table: Table, found: Sequence[Sequence[Any]]) -> list[T]:
+def decode_readable_rows(cls: type[T], table: Table, found: Sequence[Sequence[Any]]) -> list[T]:
     """Return the readable rows. Unreadable ones are logged and skipped, so that the rest of a list stays visible."""
     items = []
     for columns in found:
         try:
-            items.append(value(cls, table, named(table, columns)))
-        except Unreadable as error:
+            items.append(decode_row(cls, table, name_columns(table, columns)))
+        except UnreadableRecordError as error:
             _log.exception("%s; lists leave it out", error, extra={"job": error.job_id})
     return items

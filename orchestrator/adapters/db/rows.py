@@ -16,41 +16,45 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 from sqlalchemy import Table
 
 from keepstep.protocol.sanitizing import escape_text
-from orchestrator.core.model.entities import Attempt, Checkpoint, Event, Job
+from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.value_types import STORED
-from orchestrator.errors import Unreadable
+from orchestrator.errors import UnreadableRecordError
 from workers.contract.messages import Incident, RankReport
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
-_ADAPTERS: dict[type, TypeAdapter[Any]] = {cls: TypeAdapter(cls) for cls in (Job, Attempt, Event, Incident, Checkpoint)}
+_ADAPTERS: dict[type, TypeAdapter[Any]] = {cls: TypeAdapter(cls) for cls in (Job, Attempt, JobEvent, Incident, TrackedCheckpoint)}
 _RANKS = TypeAdapter(tuple[RankReport, ...])
 MANY_RANKS = 250_000  # characters; about 256 ranks
 # Release 0.2 stored these columns as a job reported them. Their empty values stand in for unreadable ones.
 _REPORTED = {"metrics": "{}", "failures": "[]", "open_incidents": "[]", "saving": "null", "pace": "{}", "ranks": "[]"}
 
 
-def row(table: Table, value: Any, names: Collection[str] | None = None) -> dict[str, Any]:
+def encode_row(table: Table, value: Any, names: Collection[str] | None = None) -> dict[str, Any]:
     """Return the columns of ``value``, or only those in ``names``. An ``id`` of None is left out, so that the database assigns one."""
     columns = _columns(table)
     wanted = columns if names is None else names
     items = ((name, columns[name], getattr(value, name)) for name in wanted if hasattr(value, name))
-    return {name: encoded(item) if json_text else clean(item) for name, json_text, item in items if not (name == "id" and item is None)}
+    return {
+        name: encode_json(item) if json_text else escape_column(item)
+        for name, json_text, item in items
+        if not (name == "id" and item is None)
+    }
 
 
-def value(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
+def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
     """Return the ``cls`` that is stored in ``columns``. Raises Unreadable if they do not fit, unless a job's report is to blame."""
     try:
         return _parse_row(cls, table, columns)
-    except Unreadable as error:
+    except UnreadableRecordError as error:
         repaired = {name: _REPORTED.get(name, item) for name, item in columns.items()}
         loaded = _parse_row(cls, table, repaired)
         for name in _REPORTED.keys() & columns.keys():
             try:
                 loaded = _parse_row(cls, table, repaired | {name: columns[name]})
                 repaired[name] = columns[name]
-            except Unreadable:
+            except UnreadableRecordError:
                 _warn_once(error.job_id, name)
         return loaded
 
@@ -62,7 +66,7 @@ def _warn_once(job_id: str, column: str) -> None:
 
 def require_readable(cls: type, table: Table, records: Iterable[Any]) -> list[dict[str, Any]]:
     """Return the rows of the ``records``. Raises Unreadable if one could not be read back whole."""
-    rows = [row(table, record) for record in records]
+    rows = [encode_row(table, record) for record in records]
     for columns in rows:
         _parse_row(cls, table, columns)
     return rows
@@ -70,16 +74,16 @@ def require_readable(cls: type, table: Table, records: Iterable[Any]) -> list[di
 
 def _parse_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
     try:
-        loaded: T = _ADAPTERS[cls].validate_python(fields(table, columns))
+        loaded: T = _ADAPTERS[cls].validate_python(decode_columns(table, columns))
     except ValueError as error:
-        raise Unreadable(columns["id" if cls is Job else "job_id"], table.name) from error
+        raise UnreadableRecordError(columns["id" if cls is Job else "job_id"], table.name) from error
     return loaded
 
 
-def fields(table: Table, columns: Mapping[str, Any]) -> dict[str, Any]:
+def decode_columns(table: Table, columns: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``columns`` with their JSON parsed. Raises ValueError."""
     json_text = _columns(table)
-    return {name: _decoded(name, item) if json_text[name] else item for name, item in columns.items()}
+    return {name: _decode_json(name, item) if json_text[name] else item for name, item in columns.items()}
 
 
 @cache
@@ -88,29 +92,29 @@ def _columns(table: Table) -> dict[str, bool]:
     return {column.name: bool(column.info.get("json")) for column in table.columns}
 
 
-def clean(item: Any) -> Any:
+def escape_column(item: Any) -> Any:
     """Return ``item`` with all characters escaped that a text column cannot hold."""
     return escape_text(str(item)) if isinstance(item, str) else item
 
 
-def encoded(item: Any) -> str:
+def encode_json(item: Any) -> str:
     try:
         return to_json(item, inf_nan_mode="strings").decode()
     except PydanticSerializationError:
-        return to_json(_scrubbed(item), inf_nan_mode="strings").decode()
+        return to_json(_escape_nested(item), inf_nan_mode="strings").decode()
 
 
-def _scrubbed(item: Any) -> Any:
+def _escape_nested(item: Any) -> Any:
     if is_dataclass(item) and not isinstance(item, type):
         item = asdict(item)
     if isinstance(item, Mapping):
-        return {clean(key): _scrubbed(inner) for key, inner in item.items()}
+        return {escape_column(key): _escape_nested(inner) for key, inner in item.items()}
     if isinstance(item, list | tuple):
-        return [_scrubbed(inner) for inner in item]
-    return clean(item)
+        return [_escape_nested(inner) for inner in item]
+    return escape_column(item)
 
 
-def _decoded(name: str, text: str) -> Any:
+def _decode_json(name: str, text: str) -> Any:
     if name == "ranks" and len(text) > MANY_RANKS:
         return _many_ranks(text)
     # The spec's strict types accept a list as a tuple only when they parse JSON themselves.

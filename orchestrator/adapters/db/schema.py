@@ -16,36 +16,36 @@ from alembic.migration import MigrationContext
 from alembic.script import ScriptDirectory
 from sqlalchemy import Connection, Engine, delete, insert, inspect, select, text
 
-from orchestrator.adapters.db.engine import disable_timeouts, reading, writing
+from orchestrator.adapters.db.engine import disable_timeouts, read_transaction, write_transaction
 from orchestrator.adapters.db.tables import META, METADATA, TRIGGERS
 
 _PACKAGE = Path(__file__).parents[2]
 _LOCK = 0x6B656570  # an arbitrary number that other programs on this database are unlikely to use
 
 
-class WrongSchema(Exception):
+class SchemaMismatchError(Exception):
     """The schema does not match this version of KeepStep; the text names the remedy."""
 
 
-class SchemaTooNew(WrongSchema):
+class SchemaTooNewError(SchemaMismatchError):
     """A newer KeepStep upgraded the database; this version would misread it."""
 
 
-class SchemaTooOld(WrongSchema):
+class SchemaTooOldError(SchemaMismatchError):
     """The database lacks tables or columns that this version needs."""
 
 
-def pending(engine: Engine) -> list[str]:
-    """Return the revisions that ``upgrade`` would run, oldest first. Raises Unavailable."""
-    with reading(engine) as connection:
+def list_pending_revisions(engine: Engine) -> list[str]:
+    """Return the revisions that ``upgrade_schema`` would run, oldest first. Raises Unavailable."""
+    with read_transaction(engine) as connection:
         current = MigrationContext.configure(connection).get_current_revision()
     return [script.revision for script in _scripts().iterate_revisions("head", current)][::-1]
 
 
-def upgrade(engine: Engine) -> str | None:
+def upgrade_schema(engine: Engine) -> str | None:
     """Run the missing revisions. Return the new revision, or None if there was nothing to do. Raises SchemaTooNew, Unavailable."""
     head = _scripts().get_current_head()
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         _lock(connection)
         if _known_revision(connection) == head:
             return None
@@ -55,18 +55,18 @@ def upgrade(engine: Engine) -> str | None:
     return head
 
 
-def revision(connection: Connection) -> str:
+def read_revision(connection: Connection) -> str:
     """Return the revision of a database that has tables. Raises SchemaTooNew, SchemaTooOld."""
     if (current := _known_revision(connection)) is None:
-        raise SchemaTooOld("database: it has no tables of KeepStep; check --state-dir and KEEPSTEP_DATABASE_URL")
+        raise SchemaTooOldError("database: it has no tables of KeepStep; check --state-dir and KEEPSTEP_DATABASE_URL")
     return current
 
 
-def create(connection: Connection, wanted: str) -> None:
+def create_schema(connection: Connection, wanted: str) -> None:
     """Create the tables of the revision ``wanted``. Raises WrongSchema if the database already has some."""
     _lock(connection)
     if {"alembic_version", *METADATA.tables} & set(inspect(connection).get_table_names()):
-        raise WrongSchema(
+        raise SchemaMismatchError(
             "database: it already has tables of KeepStep, and a restore never overwrites them; "
             "create an empty database and set KEEPSTEP_DATABASE_URL to it"
         )
@@ -82,22 +82,22 @@ def _lock(connection: Connection) -> None:
 def require_current(engine: Engine) -> None:
     """Check that this version can use the schema. Raises SchemaTooNew, SchemaTooOld, Unavailable."""
     head = _scripts().get_current_head()
-    with reading(engine) as connection:
+    with read_transaction(engine) as connection:
         current = _known_revision(connection)
     if current != head:
         found = "it has no tables yet" if current is None else f"its schema is {current}"
-        raise SchemaTooOld(f"database: {found}, but this version needs {head}; run `keepstep db upgrade`")
+        raise SchemaTooOldError(f"database: {found}, but this version needs {head}; run `keepstep db upgrade`")
 
 
 def require_columns(engine: Engine) -> None:
     """Check that no column or trigger is missing, which would otherwise show only at its first use. Raises SchemaTooOld, Unavailable."""
-    with reading(engine) as connection:
+    with read_transaction(engine) as connection:
         tables = inspect(connection).get_multi_columns(filter_names=list(METADATA.tables))
         triggers = _find_missing_triggers(connection)
     found = {f"{table}.{column['name']}" for (_, table), columns in tables.items() for column in columns}
     columns = sorted({str(column) for table in METADATA.tables.values() for column in table.columns} - found)
     if missing := [f"column {name}" for name in columns] + triggers:
-        raise SchemaTooOld(
+        raise SchemaTooOldError(
             f"database: the {missing[0]} is missing, and no upgrade adds it. `keepstep db check` lists all differences. "
             "Restore a backup, or start with a new database"
         )
@@ -115,21 +115,22 @@ def _known_revision(connection: Connection) -> str | None:
     """Return the database's revision; None if it has no tables. Raises SchemaTooNew."""
     current = MigrationContext.configure(connection).get_current_revision()
     if current is not None and current not in {script.revision for script in _scripts().walk_revisions()}:
-        raise SchemaTooNew(
+        raise SchemaTooNewError(
             f"database: KeepStep {_written_by(connection)} upgraded it to schema {current}, which this version, {version('keepstep')}, "
             "cannot read; install that version or a newer one"
         )
     return current
 
 
-def drift(engine: Engine) -> list[str]:
+def find_schema_drift(engine: Engine) -> list[str]:
     """Return a sentence for each difference between the tables and METADATA. Ignores other programs' tables. Raises Unavailable."""
     ours = set(METADATA.tables)
     options = {
-        "compare_type": True, "compare_server_default": True,
+        "compare_type": True,
+        "compare_server_default": True,
         "include_name": lambda name, kind, parents: kind != "table" or name in ours,
-    }  # fmt: skip
-    with reading(engine) as connection:
+    }
+    with read_transaction(engine) as connection:
         found = compare_metadata(MigrationContext.configure(connection, opts=options), METADATA)
         triggers = [f"{name} is missing" for name in _find_missing_triggers(connection)]
     return [_difference(one) for item in found for one in (item if isinstance(item, list) else [item])] + triggers

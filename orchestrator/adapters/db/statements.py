@@ -14,12 +14,12 @@ from sqlalchemy import Connection, Table, and_, bindparam, delete, insert, or_, 
 from sqlalchemy.dialects import postgresql, sqlite
 
 from keepstep.reasons import EventReason
-from orchestrator.adapters.db.rows import clean, row
+from orchestrator.adapters.db.rows import encode_row, escape_column
 from orchestrator.adapters.db.tables import CHECKPOINTS, EVENTS, JOBS, LABELS, REFERENCES, SECRETS
-from orchestrator.adapters.db.wakeups import notify
-from orchestrator.core.model.entities import Event, Job
+from orchestrator.adapters.db.wakeups import wake_servers
+from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.submission.references import DataReference
-from orchestrator.errors import Conflict
+from orchestrator.errors import VersionConflictError
 from workers.contract.messages import CheckpointCheck
 
 KEPT_COMMIT_EVENTS = 1000  # of a job; no other event repeats while all is well
@@ -27,25 +27,25 @@ KEPT_COMMIT_EVENTS = 1000  # of a job; no other event repeats while all is well
 
 def guarded_update(connection: Connection, job: Job, names: Sequence[str]) -> Job:
     """Write the columns ``names`` if the job's version has not changed since it was read. Raises Conflict if it has."""
-    if connection.execute(guarded(tuple(names)), guarded_values(job, names)).rowcount == 0:
-        raise Conflict(f"job {job.id} has changed since version {job.version}")
+    if connection.execute(build_guarded_update(tuple(names)), guarded_values(job, names)).rowcount == 0:
+        raise VersionConflictError(f"job {job.id} has changed since version {job.version}")
     return replace(job, version=job.version + 1)
 
 
 def guarded_values(job: Job, names: Sequence[str]) -> dict[str, Any]:
-    """Return the parameters of ``guarded``."""
-    return row(JOBS, job, names) | {"version": job.version + 1, "job": job.id, "read": job.version}
+    """Return the parameters of ``build_guarded_update``."""
+    return encode_row(JOBS, job, names) | {"version": job.version + 1, "job": job.id, "read": job.version}
 
 
 @cache
-def guarded(names: tuple[str, ...]) -> Any:
+def build_guarded_update(names: tuple[str, ...]) -> Any:
     """Return the statement behind ``guarded_update``, which can update many jobs at once."""
     changes = {name: bindparam(name, type_=JOBS.c[name].type) for name in (*names, "version")}
     return update(JOBS).where(JOBS.c.id == bindparam("job"), JOBS.c.version == bindparam("read")).values(changes)
 
 
-def insert_job(connection: Connection, job: Job, event: Event, sealed: str | None, references: Iterable[DataReference]) -> None:
-    connection.execute(insert(JOBS), row(JOBS, job) | {"references_recorded": True})
+def insert_job(connection: Connection, job: Job, event: JobEvent, sealed: str | None, references: Iterable[DataReference]) -> None:
+    connection.execute(insert(JOBS), encode_row(JOBS, job) | {"references_recorded": True})
     insert_references(connection, job.id, references)
     if sealed is not None:
         connection.execute(insert(SECRETS), {"job_id": job.id, "sealed": sealed})
@@ -53,18 +53,21 @@ def insert_job(connection: Connection, job: Job, event: Event, sealed: str | Non
         labels = [{"job_id": job.id, "key": key, "value": label} for key, label in job.spec.labels.items()]
         connection.execute(insert(LABELS), labels)
     insert_events(connection, job, [event])
-    notify(connection)
+    wake_servers(connection)
 
 
 def insert_references(connection: Connection, job_id: str, references: Iterable[DataReference]) -> None:
-    if rows := [row(REFERENCES, reference) | {"job_id": job_id} for reference in set(references)]:
+    if rows := [encode_row(REFERENCES, reference) | {"job_id": job_id} for reference in set(references)]:
         connection.execute(insert(REFERENCES), rows)
 
 
-def insert_events(connection: Connection, job: Job, events: Sequence[Event]) -> None:
+def insert_events(connection: Connection, job: Job, events: Sequence[JobEvent]) -> None:
     """Add the events that are new. Update the row of their job first."""
     insert_new(
-        connection, EVENTS, [row(EVENTS, event) | {"member_of": job.member_of} for event in events], ("job_id", "source", "source_seq")
+        connection,
+        EVENTS,
+        [encode_row(EVENTS, event) | {"member_of": job.member_of} for event in events],
+        ("job_id", "source", "source_seq"),
     )
     if any(event.reason == EventReason.CHECKPOINT_COMMITTED for event in events):
         commits = select(EVENTS.c.id).filter_by(job_id=job.id, reason=str(EventReason.CHECKPOINT_COMMITTED))
@@ -74,8 +77,8 @@ def insert_events(connection: Connection, job: Job, events: Sequence[Event]) -> 
 def record_check(connection: Connection, job_id: str, check: CheckpointCheck) -> None:
     """Save the result of a checkpoint verification unless a later one is known."""
     older = or_(CHECKPOINTS.c.verified_at.is_(None), CHECKPOINTS.c.verified_at < check.at)
-    mine = (CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.url == clean(check.url))
-    connection.execute(update(CHECKPOINTS).where(*mine, older).values(verified_at=check.at, problem=clean(check.problem)))
+    mine = (CHECKPOINTS.c.job_id == escape_column(job_id), CHECKPOINTS.c.url == escape_column(check.url))
+    connection.execute(update(CHECKPOINTS).where(*mine, older).values(verified_at=check.at, problem=escape_column(check.problem)))
 
 
 def _insert_into(dialect: str, table: Table) -> Any:
@@ -85,24 +88,24 @@ def _insert_into(dialect: str, table: Table) -> Any:
 
 def insert_new(connection: Connection, table: Table, rows: Sequence[Mapping[str, Any]], unique: Sequence[str]) -> bool:
     """Insert the rows whose ``unique`` columns are new. Return False if any row existed already."""
-    statement = _inserting(connection.dialect.name, table, tuple(unique))
+    statement = _build_insert(connection.dialect.name, table, tuple(unique))
     written = [connection.execute(statement, columns).first() is not None for columns in rows]
     return all(written)
 
 
 @cache
-def _inserting(dialect: str, table: Table, unique: tuple[str, ...]) -> Any:
+def _build_insert(dialect: str, table: Table, unique: tuple[str, ...]) -> Any:
     # RETURNING shows whether a row was inserted; some drivers report a wrong row count.
     return _insert_into(dialect, table).on_conflict_do_nothing(index_elements=unique).returning(table.c[unique[0]])
 
 
 def upsert(connection: Connection, table: Table, rows: Sequence[Mapping[str, Any]], unique: Sequence[str]) -> None:
     if rows:
-        connection.execute(_upserting(connection.dialect.name, table, tuple(rows[0]), tuple(unique)), rows)
+        connection.execute(_build_upsert(connection.dialect.name, table, tuple(rows[0]), tuple(unique)), rows)
 
 
 @cache
-def _upserting(dialect: str, table: Table, names: tuple[str, ...], unique: tuple[str, ...]) -> Any:
+def _build_upsert(dialect: str, table: Table, names: tuple[str, ...], unique: tuple[str, ...]) -> Any:
     statement = _insert_into(dialect, table)
     changes = {name: statement.excluded[name] for name in names if name not in unique}
     return statement.on_conflict_do_update(index_elements=unique, set_=changes)

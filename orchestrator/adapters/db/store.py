@@ -15,28 +15,28 @@ from typing import Any
 from pydantic_core import to_json
 from sqlalchemy import Connection, Engine, and_, bindparam, delete, exists, func, or_, select, text, update
 
-from orchestrator.adapters.db.engine import reading, writing
+from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories import tickets
-from orchestrator.adapters.db.repositories.accounts import SqlPeople
+from orchestrator.adapters.db.repositories.accounts import SqlAccounts
 from orchestrator.adapters.db.repositories.audit import SqlAudit, add_entries
 from orchestrator.adapters.db.repositories.capacity import SqlCapacity
 from orchestrator.adapters.db.repositories.cost_limits import SqlCostLimits
-from orchestrator.adapters.db.repositories.experiments import SqlSets, active_set_with, take_over_members
-from orchestrator.adapters.db.repositories.leases import guard
+from orchestrator.adapters.db.repositories.experiments import SqlExperiments, find_active_experiment, take_over_members
+from orchestrator.adapters.db.repositories.leases import guard_lease
 from orchestrator.adapters.db.repositories.ledger import SqlLedger, keep_labels, save_bookings
-from orchestrator.adapters.db.repositories.metrics import archive
+from orchestrator.adapters.db.repositories.metrics import archive_job_metrics
 from orchestrator.adapters.db.repositories.nodes import SqlNodes
-from orchestrator.adapters.db.repositories.notifications import SqlOutbox, add_notices
-from orchestrator.adapters.db.repositories.open_jobs import OpenJobs
+from orchestrator.adapters.db.repositories.notifications import SqlOutbox, add_notifications
+from orchestrator.adapters.db.repositories.open_jobs import OpenJobCache
 from orchestrator.adapters.db.repositories.projects import SqlProjects
 from orchestrator.adapters.db.repositories.queries import FINAL_STATES, OPEN_STATES, JobQueries
 from orchestrator.adapters.db.repositories.references import SqlReferences, find_job_dependents, lock_jobs, lock_sources
 from orchestrator.adapters.db.repositories.user_usage import SqlStoredBytes, enforce_user_limits
-from orchestrator.adapters.db.results import named
-from orchestrator.adapters.db.rows import clean, require_readable, row, value
+from orchestrator.adapters.db.results import name_columns
+from orchestrator.adapters.db.rows import decode_row, encode_row, escape_column, require_readable
 from orchestrator.adapters.db.statements import (
+    build_guarded_update,
     flag_abandoned,
-    guarded,
     guarded_update,
     guarded_values,
     insert_events,
@@ -46,14 +46,14 @@ from orchestrator.adapters.db.statements import (
     upsert,
 )
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, IDEMPOTENCY_KEYS, INCIDENTS, JOBS, META, SECRETS
-from orchestrator.adapters.db.wakeups import notify
+from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.access.user_limits import UserLimits
-from orchestrator.core.actions import JobStep
-from orchestrator.core.model.entities import Attempt, Checkpoint, Event, Job
-from orchestrator.core.notifications.messages import about_job, preemptions
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
+from orchestrator.core.notifications.messages import audit_preemptions, build_job_notifications
 from orchestrator.core.submission.references import DataReference, DependentJob, list_named_references
-from orchestrator.errors import KeyReused, Refused
+from orchestrator.errors import KeyReusedError, RefusedError
 from orchestrator.principal import SERVER, Principal
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
 
@@ -83,17 +83,17 @@ _UPDATE_ATTEMPT = update(ATTEMPTS).where(ATTEMPTS.c.job_id == bindparam("its_job
 
 
 class SqlStore(JobQueries):
-    """Jobs in SQLite or PostgreSQL. Thread-safe. ``engine`` comes from ``open_engine``; ``schema.upgrade`` creates the tables."""
+    """Jobs in SQLite or PostgreSQL. Thread-safe. ``engine`` comes from ``open_engine``; ``schema.upgrade_schema`` creates the tables."""
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine, SERVER)
         self._write_probe, self.capacity = WriteProbe(engine), SqlCapacity(engine)
         self.nodes, self.outbox, self.ledger = SqlNodes(engine), SqlOutbox(engine), SqlLedger(engine)
-        self._open_jobs = OpenJobs(engine)
+        self._open_jobs = OpenJobCache(engine)
         self.stored_bytes = SqlStoredBytes(engine)
-        self.sets, self.limits = SqlSets(engine), SqlCostLimits(engine)
+        self.sets, self.limits = SqlExperiments(engine), SqlCostLimits(engine)
         self.references = SqlReferences(engine)
-        self.people, self.projects, self.audit = SqlPeople(engine), SqlProjects(engine), SqlAudit(engine)
+        self.people, self.projects, self.audit = SqlAccounts(engine), SqlProjects(engine), SqlAudit(engine)
 
     def queries(self, principal: Principal) -> JobQueries:
         """Return the queries for ``principal``, without a way to write."""
@@ -108,7 +108,7 @@ class SqlStore(JobQueries):
     def add_job(
         self,
         job: Job,
-        event: Event,
+        event: JobEvent,
         idempotency_key: str | None,
         body_hash: str,
         sealed: str | None = None,
@@ -118,7 +118,7 @@ class SqlStore(JobQueries):
         """Insert the job and return (job, True). Return (existing job, False) if the key already made one or the same retry is still
         active. ``by_path``: the references of its paths. Raises KeyReused, and like ``lock_sources`` and ``enforce_user_limits``."""
         references = {*list_named_references(job.spec, job.origin), *by_path}
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             lock_sources(connection, references, job)
             active = _active_retry(connection, job)
             if (existing := self._by_key(connection, active or job, idempotency_key, body_hash) or active) is not None:
@@ -134,10 +134,10 @@ class SqlStore(JobQueries):
         """Mark the job as being deleted. If other jobs still need its data, return them and change nothing.
 
         Raises Refused ``checkpoint_pinned``, ``member_in_use``."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             lock_jobs(connection, [job_id])
-            if listed := active_set_with(connection, job_id):  # first, because a set hands its need on to a new member
-                raise Refused("member_in_use", f"{listed} still needs job {job_id} or its members; delete {listed} first")
+            if listed := find_active_experiment(connection, job_id):  # first, because a set hands its need on to a new member
+                raise RefusedError("member_in_use", f"{listed} still needs job {job_id} or its members; delete {listed} first")
             if dependents := find_job_dependents(connection, job_id):
                 return dependents
             _refuse_pinned(connection, job_id)
@@ -158,22 +158,22 @@ class SqlStore(JobQueries):
             .where(IDEMPOTENCY_KEYS.c.key == key)
         ).one()
         if found[0] != body_hash:
-            raise KeyReused(f"Idempotency-Key: {key!r} was already used with a different body; use a new key for a new job")
-        return value(Job, JOBS, named(JOBS, found[1:]))
+            raise KeyReusedError(f"Idempotency-Key: {key!r} was already used with a different body; use a new key for a new job")
+        return decode_row(Job, JOBS, name_columns(JOBS, found[1:]))
 
-    def save_intent(self, job: Job, event: Event, with_spec: bool = False, sealed: str | None = None) -> Job:
+    def save_intent(self, job: Job, event: JobEvent, with_spec: bool = False, sealed: str | None = None) -> Job:
         """Save the fields in ``_INTENT``, ``turn``, and perhaps spec and secrets. Raises Conflict if ``job.version`` is outdated."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             saved = guarded_update(connection, job, (*_INTENT, "turn", "spec") if with_spec else (*_INTENT, "turn"))
             if sealed is not None:
                 upsert(connection, SECRETS, [{"job_id": job.id, "sealed": sealed}], ("job_id",))
             insert_events(connection, job, [event])
-            notify(connection)
+            wake_servers(connection)
         return saved
 
     # status
 
-    def save_step(self, step: JobStep, fence: int) -> Job:
+    def save_step(self, step: JobUpdate, fence: int) -> Job:
         """Save one decision and return the job with its new version. ``fence`` belongs to the server that decided.
 
         Raises Conflict if the job has changed since ``step.job.version``, LeaseLost if another server took over, and Unreadable
@@ -186,33 +186,33 @@ class SqlStore(JobQueries):
         status = tuple(name for name in JOBS.columns.keys() if name not in _FIXED + _INTENT + _OF_OTHERS)  # noqa: SIM118
         if step.job.is_paused_by_verification:  # the only request that the reconciler makes
             status += ("desired",)
-        with writing(self._engine) as connection:
-            guard(connection, fence)
+        with write_transaction(self._engine) as connection:
+            guard_lease(connection, fence)
             saved = guarded_update(connection, step.job, status)
             if step.attempt is not None:
                 _save_attempt(connection, step.attempt, attempt_row, step.same_ranks)
             insert_events(connection, step.job, step.events)
-            incidents = {incident.key: row(INCIDENTS, incident) for incident in step.incidents}
+            incidents = {incident.key: encode_row(INCIDENTS, incident) for incident in step.incidents}
             upsert(connection, INCIDENTS, list(incidents.values()), ("job_id", "attempt", "generation", "number"))
-            checkpoints = {record.url: row(CHECKPOINTS, record) for record in step.checkpoints}
+            checkpoints = {record.url: encode_row(CHECKPOINTS, record) for record in step.checkpoints}
             upsert(connection, CHECKPOINTS, list(checkpoints.values()), ("url",))
             flag_abandoned(connection, step.job)
             for check in step.checks:
                 record_check(connection, step.job.id, check)
             save_bookings(connection, step)
-            add_notices(connection, about_job(step))
-            add_entries(connection, preemptions(step))
+            add_notifications(connection, build_job_notifications(step))
+            add_entries(connection, audit_preemptions(step))
             if step.pruned:
-                pruned = CHECKPOINTS.c.url.in_([clean(url) for url in step.pruned])
+                pruned = CHECKPOINTS.c.url.in_([escape_column(url) for url in step.pruned])
                 connection.execute(delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == step.job.id, pruned))
         return saved
 
     def save_explanations(self, jobs: Sequence[Job], fence: int) -> None:
         """Save why each job waits, all in one transaction. Jobs that have changed since they were read are skipped. Raises LeaseLost."""
         if jobs:
-            with writing(self._engine) as connection:
-                guard(connection, fence)
-                connection.execute(guarded(_EXPLANATION), [guarded_values(job, _EXPLANATION) for job in jobs])
+            with write_transaction(self._engine) as connection:
+                guard_lease(connection, fence)
+                connection.execute(build_guarded_update(_EXPLANATION), [guarded_values(job, _EXPLANATION) for job in jobs])
 
     # the records that the control loop and retention work on
 
@@ -222,8 +222,8 @@ class SqlStore(JobQueries):
 
     def sealed(self, job_id: str) -> str | None:
         """Return the job's sealed secrets. None if it has none."""
-        with reading(self._engine) as connection:
-            found: str | None = connection.execute(select(SECRETS.c.sealed).where(SECRETS.c.job_id == clean(job_id))).scalar()
+        with read_transaction(self._engine) as connection:
+            found: str | None = connection.execute(select(SECRETS.c.sealed).where(SECRETS.c.job_id == escape_column(job_id))).scalar()
         return found
 
     def ended_before(self, moment: float, limit: int) -> list[str]:
@@ -243,32 +243,32 @@ class SqlStore(JobQueries):
 
     def checkpoint_urls(self, job_id: str) -> set[str]:
         """Return the URLs of all listed checkpoints of a job."""
-        return {url for (url,) in self._rows(select(CHECKPOINTS.c.url).where(CHECKPOINTS.c.job_id == clean(job_id)))}
+        return {url for (url,) in self._rows(select(CHECKPOINTS.c.url).where(CHECKPOINTS.c.job_id == escape_column(job_id)))}
 
     def relist(self, job_id: str, new: Sequence[CheckpointRecord], gone: Collection[str]) -> None:
         """Add ``new`` checkpoints (oldest first) to the job's list, and remove those whose URLs are in ``gone``."""
-        require_readable(Checkpoint, CHECKPOINTS, new)
+        require_readable(TrackedCheckpoint, CHECKPOINTS, new)
         newest = max((record.step for record in new if not record.ruined), default=0)
-        mine = JOBS.c.id == clean(job_id)
+        mine = JOBS.c.id == escape_column(job_id)
         later = or_(JOBS.c.checkpoint_step.is_(None), JOBS.c.checkpoint_step < newest)
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             if connection.execute(select(JOBS.c.id).where(mine).with_for_update()).first() is None:
                 return
-            upsert(connection, CHECKPOINTS, [row(CHECKPOINTS, record) for record in new], ("url",))
-            listed = CHECKPOINTS.c.url.in_([clean(url) for url in gone])
-            connection.execute(delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == clean(job_id), listed))
+            upsert(connection, CHECKPOINTS, [encode_row(CHECKPOINTS, record) for record in new], ("url",))
+            listed = CHECKPOINTS.c.url.in_([escape_column(url) for url in gone])
+            connection.execute(delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == escape_column(job_id), listed))
             if newest:
                 connection.execute(update(JOBS).where(mine, later).values(checkpoint_step=newest, version=JOBS.c.version + 1))
 
     def save_check(self, job_id: str, check: CheckpointCheck) -> None:
         """Save the result of a checkpoint verification unless a later one is known."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             record_check(connection, job_id, check)
 
     def save_pin(self, job_id: str, url: str, at: float | None) -> bool:
         """Save since when (Unix seconds) a checkpoint is pinned; None: not pinned. Return False if its job is already being deleted."""
-        mine = (CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.url == clean(url))
-        with writing(self._engine) as connection:
+        mine = (CHECKPOINTS.c.job_id == escape_column(job_id), CHECKPOINTS.c.url == escape_column(url))
+        with write_transaction(self._engine) as connection:
             if job_id not in lock_jobs(connection, [job_id]):
                 return False
             connection.execute(update(CHECKPOINTS).where(*mine).values(pinned_at=at))
@@ -276,28 +276,28 @@ class SqlStore(JobQueries):
 
     def delete_job(self, job_id: str) -> None:
         """Delete a job with all its rows. Its usage and its share in the counters stay."""
-        mine = JOBS.c.id == clean(job_id)
-        with writing(self._engine) as connection:
+        mine = JOBS.c.id == escape_column(job_id)
+        with write_transaction(self._engine) as connection:
             if connection.execute(select(JOBS.c.id).where(mine).with_for_update()).first() is not None:  # else it is archived already
-                archive(connection, clean(job_id))
-                keep_labels(connection, clean(job_id))
+                archive_job_metrics(connection, escape_column(job_id))
+                keep_labels(connection, escape_column(job_id))
                 connection.execute(delete(JOBS).where(mine))
 
     def installation(self) -> str:
         """Return the id of the KeepStep installation that owns this database. The first call creates it."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             insert_new(connection, META, [{"key": "installation", "value": token_hex(4)}], ("key",))
             return str(connection.execute(select(META.c.value).where(META.c.key == "installation")).scalar_one())
 
     def storage(self) -> str | None:
         """Return the URL of the storage that the jobs use. None if no server has started yet."""
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             found: str | None = connection.execute(select(META.c.value).where(META.c.key == "storage")).scalar()
         return found
 
     def set_storage(self, url: str, before: str | None) -> None:
         """Save the storage that the jobs use. ``before``: its URL until all files moved to ``url``; None if no files moved."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             upsert(connection, META, [{"key": "storage", "value": url}], ("key",))
             if before is not None:
                 before, url = before.rstrip("/"), url.rstrip("/")
@@ -309,14 +309,14 @@ class SqlStore(JobQueries):
 
     def use_ticket(self, ticket_id: str, now: float) -> bool:
         """Mark a login link, a form or a session as used up. Return False if it already was."""
-        return tickets.use(self._engine, ticket_id, now)
+        return tickets.use_ticket(self._engine, ticket_id, now)
 
     def is_ticket_used(self, ticket_id: str) -> bool:
-        return tickets.is_used(self._engine, ticket_id)
+        return tickets.is_ticket_used(self._engine, ticket_id)
 
     def ping(self) -> None:
         """Check the database. Raises Unavailable if it does not respond or has no tables."""
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             connection.execute(text("SELECT 1 FROM meta LIMIT 1"))
 
     def writable(self) -> bool:
@@ -324,14 +324,14 @@ class SqlStore(JobQueries):
         return self._write_probe.writable()
 
 
-def _require_readable(step: JobStep) -> None:
+def _require_readable(step: JobUpdate) -> None:
     require_readable(Job, JOBS, [step.job])
-    require_readable(Event, EVENTS, step.events)
+    require_readable(JobEvent, EVENTS, step.events)
     require_readable(Incident, INCIDENTS, step.incidents)
-    require_readable(Checkpoint, CHECKPOINTS, step.checkpoints)
+    require_readable(TrackedCheckpoint, CHECKPOINTS, step.checkpoints)
 
 
-def _encode_attempt(step: JobStep) -> dict[str, Any]:
+def _encode_attempt(step: JobUpdate) -> dict[str, Any]:
     """Return the attempt's row, without ranks that are stored already. Raises Unreadable."""
     if step.attempt is None:
         return {}
@@ -340,10 +340,10 @@ def _encode_attempt(step: JobStep) -> dict[str, Any]:
 
 def _save_attempt(connection: Connection, attempt: Attempt, columns: dict[str, Any], same_ranks: bool) -> None:
     if same_ranks:
-        keys = {"its_job": clean(attempt.job_id), "its_number": attempt.number}
+        keys = {"its_job": escape_column(attempt.job_id), "its_number": attempt.number}
         if connection.execute(_UPDATE_ATTEMPT, {name: columns[name] for name in _BESIDES_RANKS} | keys).rowcount:
             return
-        columns = row(ATTEMPTS, attempt)
+        columns = encode_row(ATTEMPTS, attempt)
     upsert(connection, ATTEMPTS, [columns], ("job_id", "number"))
 
 
@@ -351,16 +351,18 @@ def _active_retry(connection: Connection, job: Job) -> Job | None:
     """Return an active retry with the same parent, origin and spec as ``job``. None if there is none, or ``job`` is not a retry."""
     if job.parent is None:
         return None
-    columns = row(JOBS, job, ("parent", "origin"))
+    columns = encode_row(JOBS, job, ("parent", "origin"))
     siblings = and_(JOBS.c.parent == columns["parent"], JOBS.c.origin == columns["origin"], JOBS.c.state.in_(OPEN_STATES))
     found = connection.execute(select(JOBS).where(siblings).order_by(JOBS.c.created_at)).all()
-    retries = (value(Job, JOBS, named(JOBS, columns)) for columns in found)
+    retries = (decode_row(Job, JOBS, name_columns(JOBS, columns)) for columns in found)
     return next((retry for retry in retries if retry.spec == job.spec), None)
 
 
 def _refuse_pinned(connection: Connection, job_id: str) -> None:
     is_pinned = CHECKPOINTS.c.pinned_at.is_not(None)
     if steps := sorted(connection.scalars(select(CHECKPOINTS.c.step).where(CHECKPOINTS.c.job_id == job_id, is_pinned))):
-        raise Refused("checkpoint_pinned", f"job {job_id} has pinned checkpoints (steps {', '.join(map(str, steps))}); unpin them first")
+        raise RefusedError(
+            "checkpoint_pinned", f"job {job_id} has pinned checkpoints (steps {', '.join(map(str, steps))}); unpin them first"
+        )
     if member := connection.scalar(select(JOBS.c.id).join(CHECKPOINTS).where(JOBS.c.member_of == job_id, is_pinned).limit(1)):
-        raise Refused("checkpoint_pinned", f"its member {member} has a pinned checkpoint; unpin it first")
+        raise RefusedError("checkpoint_pinned", f"its member {member} has a pinned checkpoint; unpin it first")

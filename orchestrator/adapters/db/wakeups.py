@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import DBAPIError
 
-from workers.system.background import looping
+from workers.system.background import background_loop
 
 _log = logging.getLogger(__name__)
 CHANNEL = "keepstep"
@@ -17,18 +17,18 @@ STOP_CHECK_S = 1.0  # interval at which the thread checks whether to stop
 RECONNECT_DELAY_S = 5.0
 
 
-def notify(connection: Connection) -> None:
+def wake_servers(connection: Connection) -> None:
     """Wake all listening servers when the transaction commits."""
     if connection.dialect.name == "postgresql":
         connection.execute(text("SELECT pg_notify(:channel, '')"), {"channel": CHANNEL})
 
 
-def listening(engine: Engine, wake: threading.Event) -> AbstractContextManager[None]:
+def listen_for_wakeups(engine: Engine, wake: threading.Event) -> AbstractContextManager[None]:
     """Set ``wake`` at every notification until the context ends."""
     if engine.dialect.name != "postgresql":
         return nullcontext()
     stopping = threading.Event()
-    return looping("notices", lambda: _listen(engine, wake, stopping), stopping.set, 2 * STOP_CHECK_S)
+    return background_loop("notices", lambda: _listen(engine, wake, stopping), stopping.set, 2 * STOP_CHECK_S)
 
 
 def _listen(engine: Engine, wake: threading.Event, stopping: threading.Event) -> None:

@@ -10,7 +10,7 @@ from secrets import token_hex
 
 from sqlalchemy import Engine, delete, insert
 
-from orchestrator.adapters.db.engine import writing
+from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.tables import META
 from orchestrator.errors import Unavailable
 
@@ -39,7 +39,7 @@ class WriteProbe:
     def _probe(self) -> bool:
         key = f"write_probe_{token_hex(8)}"  # several servers may probe at once
         try:
-            with writing(self._engine) as connection:
+            with write_transaction(self._engine) as connection:
                 connection.execute(insert(META).values(key=key, value="." * PROBE_BYTES))
                 connection.execute(delete(META).where(META.c.key == key))
         except Unavailable as error:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from orchestrator.adapters.ray.cluster.session_folder import empty_if_large
-from orchestrator.adapters.ray.driver.client import ClusterAddress, Driver
+from orchestrator.adapters.ray.driver.client import ClusterAddress, DriverClient
 from orchestrator.adapters.ray.driver.requests import (
     AutoscaleRequest,
     CallExecRequest,
@@ -39,7 +39,7 @@ from orchestrator.adapters.ray.driver.requests import (
     WarmUpRequest,
 )
 from orchestrator.core.model.entities import GroupView, Node
-from orchestrator.core.scheduling.demand import Demand
+from orchestrator.core.scheduling.demand import ClusterDemand
 from orchestrator.errors import ClusterGone, Unavailable
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
@@ -47,7 +47,7 @@ from workers.contract.health import NO_WARMING, WarmPolicy
 from workers.contract.messages import Grant
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
-from workers.system.background import looping
+from workers.system.background import background_loop
 
 _log = logging.getLogger(__name__)
 CHECK_INTERVAL_S = 1.0
@@ -74,7 +74,7 @@ class ClusterProvider(Protocol):
 
 
 @dataclass(frozen=True)
-class Outage:
+class ClusterOutage:
     """Time without a cluster. ``since``: Unix seconds. ``proved_at``: monotonic time at which there was proof that the cluster ended."""
 
     since: float
@@ -97,8 +97,8 @@ class RayCluster:
     def __init__(self, home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, warm: WarmPolicy = NO_WARMING) -> None:
         """``log`` receives the driver's output. ``wake`` is set when an observed group has news or the connection is back."""
         self._home, self._namespace, self._log, self._wake, self._warm = home, namespace, log, wake, warm
-        self._driver: Driver | None = None
-        self._outage = Outage(time.time(), "not connected yet")
+        self._driver: DriverClient | None = None
+        self._outage = ClusterOutage(time.time(), "not connected yet")
         self._opened_at = 0.0  # monotonic
         self._failures = 0
         self._check_now, self._stopping = threading.Event(), threading.Event()
@@ -150,7 +150,7 @@ class RayCluster:
     def nodes(self) -> tuple[Node, ...]:
         return self.call(ListNodesRequest())
 
-    def ask_for(self, demand: Demand) -> None:
+    def ask_for(self, demand: ClusterDemand) -> None:
         self.call(AutoscaleRequest(demand))
 
     def prove_storage(self, node_id: str, url: str, nonce: str) -> str | None:
@@ -175,7 +175,7 @@ class RayCluster:
         """Connect, without retries. Raises Unavailable."""
         address, variables = self._home.open()
         cluster = ClusterAddress(address, variables, self._namespace, dict(self._home.here), self._warm)
-        self._driver = Driver(cluster, self._log, self._wake.set, self._check_now.set)
+        self._driver = DriverClient(cluster, self._log, self._wake.set, self._check_now.set)
         self._opened_at = time.monotonic()
 
     def watch(self) -> None:
@@ -224,8 +224,8 @@ class RayCluster:
         self._wake.set()
         return CHECK_INTERVAL_S
 
-    def _disconnect(self, driver: Driver, why: str, proved: bool) -> None:
-        self._driver, self._outage = None, Outage(time.time(), why, proved_at=time.monotonic() if proved else None)
+    def _disconnect(self, driver: DriverClient, why: str, proved: bool) -> None:
+        self._driver, self._outage = None, ClusterOutage(time.time(), why, proved_at=time.monotonic() if proved else None)
         driver.end()
         if time.monotonic() - self._opened_at >= STABLE_S:
             self._failures = 0
@@ -242,7 +242,7 @@ class RayCluster:
 
 
 @contextmanager
-def connected(
+def connect_cluster(
     home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, required: bool = True, warm: WarmPolicy = NO_WARMING
 ) -> Iterator[RayCluster]:
     """Connect, and stay connected until the context ends. Raises Unavailable if the first try fails and is ``required``."""
@@ -253,5 +253,5 @@ def connected(
         if required:
             raise
         _log.warning("starting without Ray: %s", error)
-    with looping("cluster", cluster.watch, cluster.stop, CHECK_INTERVAL_S):
+    with background_loop("cluster", cluster.watch, cluster.stop, CHECK_INTERVAL_S):
         yield cluster

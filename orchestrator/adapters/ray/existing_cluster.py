@@ -25,7 +25,7 @@ def check_reachable(address: str) -> None:
         raise Unavailable(f"ray: cannot connect to {address}: {error}") from error
 
 
-class Existing:
+class ExistingCluster:
     """Implements connection.ClusterProvider; ``address`` is host:port."""
 
     here: Mapping[str, str] = MappingProxyType({})

@@ -13,31 +13,31 @@ from random import Random
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.connection import RayCluster
 from orchestrator.adapters.ray.driver.requests import CheckNodeRequest, CheckPairRequest, ClearConditionsRequest, ReadHealthRequest
-from orchestrator.settings import Settings
+from orchestrator.settings import ServerSettings
 from workers.contract.health import CheckLevel, CheckResult, Condition, HealthReport
-from workers.health.checks.pairing import Pair, check_in_pairs
-from workers.health.config_files import InvalidFile, load_config, load_recording
+from workers.health.checks.pairing import NodePair, check_in_pairs
+from workers.health.config_files import HealthFileError, load_config, load_recording
 from workers.health.recording import Recording
 from workers.health.rules import HealthConfig
-from workers.health.tracking import warning
+from workers.health.tracking import make_warning
 
 RULES_FILE = "health.toml"
 DEVICES_FOLDER = "devices"
 PAIRS_AT_ONCE = 16  # each takes one of the driver's threads
 
 
-def monitors_of(cluster: RayCluster, settings: Settings) -> MonitorClient:
+def make_monitor_client(cluster: RayCluster, settings: ServerSettings) -> MonitorClient:
     """Return the monitors of a server. Raises SettingsError if its rule file is invalid."""
     override = settings.state_dir / RULES_FILE
     try:
         config = load_config(override if override.exists() else None)
-    except InvalidFile as error:
+    except HealthFileError as error:
         raise SettingsError(str(error)) from None
     return MonitorClient(cluster, config, settings.storage, settings.state_dir / DEVICES_FOLDER)
 
 
 class MonitorClient:
-    """Implements orchestrator.ports.Monitors. ``devices``: the folder of recorded devices, named <node>.yaml."""
+    """Implements orchestrator.ports.MonitorBackend. ``devices``: the folder of recorded devices, named <node>.yaml."""
 
     def __init__(self, cluster: RayCluster, config: HealthConfig, storage: str, devices: Path) -> None:
         self._cluster, self._config, self._storage, self._devices = cluster, config, storage, devices
@@ -71,11 +71,11 @@ class MonitorClient:
         return self._cluster.call(CheckNodeRequest(node, level))
 
     def check_network(self, nodes: Sequence[str], partners: Sequence[str]) -> dict[str, CheckResult]:
-        def check_pair(pair: Pair) -> CheckResult:
+        def check_pair(pair: NodePair) -> CheckResult:
             # A partner may get a job at any time, so its GPUs are off limits.
             return self._cluster.call(CheckPairRequest(pair, use_gpus=set(pair) <= set(nodes)))
 
-        def run(pairs: list[Pair]) -> list[CheckResult]:
+        def run(pairs: list[NodePair]) -> list[CheckResult]:
             return list(self._pairs.map(check_pair, pairs))
 
         return check_in_pairs(nodes, partners, run, Random())
@@ -84,5 +84,5 @@ class MonitorClient:
 def _recording(path: Path) -> Recording | Condition:
     try:
         return load_recording(path)
-    except InvalidFile as error:
-        return warning("RecordingInvalid", str(error)[:1000], time.time(), "Correct or delete the file.")
+    except HealthFileError as error:
+        return make_warning("RecordingInvalid", str(error)[:1000], time.time(), "Correct or delete the file.")

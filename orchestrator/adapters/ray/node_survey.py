@@ -18,9 +18,9 @@ from orchestrator.adapters.ray.session import connect
 from orchestrator.adapters.storage.node_proofs import challenge_node
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.errors import Unavailable
-from workers.health.admission import Finding, Problem, check_clock, own_versions, run_check
+from workers.health.admission import AdmissionError, Finding, check_clock, local_versions, run_check
 from workers.health.inspector import Inspector
-from workers.health.storage_proof import StorageUnusable, not_shared
+from workers.health.storage_proof import StorageUnusable, build_not_shared_error
 from workers.system.clock import SteadyClock
 
 CONNECT_S, START_S, CHECKS_S = 60.0, 60.0, 180.0
@@ -42,14 +42,14 @@ def survey_nodes(address: str, variables: Mapping[str, str], storage: str) -> li
     return [(name, Finding(**finding)) for name, finding in json.loads(done.stdout)]
 
 
-class Survey:
+class NodeSurvey:
     """Needs ``session.connect``. Each node tests its ports with the head and with one neighbor, so its work stays the same."""
 
     def __init__(self, nodes: Sequence[Node], storage: str) -> None:
         import ray
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-        self._nodes, self._storage, self._versions = nodes, storage, own_versions()
+        self._nodes, self._storage, self._versions = nodes, storage, local_versions()
         inspector: Any = ray.remote(num_cpus=0, max_concurrency=AT_ONCE)(Inspector)
         self._actors = {
             n.id: inspector.options(scheduling_strategy=NodeAffinitySchedulingStrategy(n.id, soft=False)).remote() for n in nodes
@@ -59,7 +59,7 @@ class Survey:
 
     def run(self) -> list[tuple[str, Finding]]:
         for node, call in [(node, self._actors[node.id].listen.remote(node.address)) for node in self._nodes]:
-            with suppress(Problem):
+            with suppress(AdmissionError):
                 self._ports[node.id] = self._get(call)
         self._deadline = time.monotonic() + CHECKS_S
         answering = [node for node in self._nodes if node.id in self._ports]
@@ -72,7 +72,7 @@ class Survey:
     def _examine(self, head: Node | None, node: Node, neighbor: Node) -> list[Finding]:
         try:
             local = self._get(self._actors[node.id].examine.remote(self._versions, node.gpus))
-        except Problem:
+        except AdmissionError:
             return [SILENT]
         return [
             *(finding for finding in local if node.cpus > 0 or finding.name == "versions"),  # the others are about training
@@ -90,18 +90,18 @@ class Survey:
         try:
             why = challenge_node(url, lambda nonce: self._get(self._actors[node.id].respond.remote(url, nonce)))
         except StorageUnusable as error:
-            raise Problem(
+            raise AdmissionError(
                 f"not checked, because the server cannot use {url} ({error})", "repair the storage, or set KEEPSTEP_STORAGE"
             ) from None
         if why is not None:
-            raise not_shared(url, why)
+            raise build_not_shared_error(url, why)
         return f"{url} is shared with the server"
 
     def _check_ports(self, node: Node, head: Node, neighbor: Node) -> str:
         for source, target in ((node, head), (head, node), (neighbor, node)):
             found = self._get(self._actors[source.id].connect.remote(target.address, self._ports[target.id], source.name))
             if not found.ok:
-                raise Problem(found.detail, found.remedy)
+                raise AdmissionError(found.detail, found.remedy)
         return "open in both directions"
 
     def _get(self, call: Any) -> Any:
@@ -110,7 +110,7 @@ class Survey:
         try:
             return ray.get(call, timeout=max(0.0, self._deadline - time.monotonic()))
         except ray.exceptions.RayError:
-            raise Problem(SILENT.detail, SILENT_REMEDY) from None
+            raise AdmissionError(SILENT.detail, SILENT_REMEDY) from None
 
 
 def _survey(address: str, variables: Mapping[str, str], storage: str) -> list[tuple[str, Finding]]:
@@ -118,7 +118,7 @@ def _survey(address: str, variables: Mapping[str, str], storage: str) -> list[tu
     from orchestrator.adapters.ray.driver.nodes import RayNodes  # imports Ray, which needs the settings of ``connect``
 
     nodes = [node for node in RayNodes(SteadyClock(), here=True).nodes() if node.state is NodeState.READY]
-    return Survey([node for node in nodes if node.cpus > 0 or node.head], storage).run()
+    return NodeSurvey([node for node in nodes if node.cpus > 0 or node.head], storage).run()
 
 
 def main() -> None:

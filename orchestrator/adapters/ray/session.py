@@ -15,7 +15,7 @@ from typing import TypeVar
 from orchestrator.adapters.ray import tls
 from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.errors import Unavailable
-from workers.system.background import Calls
+from workers.system.background import BoundedExecutor
 
 START_S = 600  # for a Ray process to start; failures are reported at once, so only a busy machine needs this long
 CONNECT_S = 300.0  # as long as the cluster accepts connections
@@ -52,7 +52,7 @@ QUIET_SETTINGS = {
 }
 
 T = TypeVar("T")
-_calls = Calls(32)
+_calls = BoundedExecutor(32)
 
 
 def ray_environment(token: str | None, loopback: bool = True) -> dict[str, str]:
@@ -99,10 +99,10 @@ def connect(address: str, variables: Mapping[str, str], namespace: str = "keepst
     # By default, Ray's workers import modules from this process's current folder first.
     no_folder = JobConfig(_client_job=True)
     join = partial(ray.init, address=address, namespace=namespace, job_config=no_folder, log_to_driver=False, logging_level="error")
-    answer(join, CONNECT_S, partial(check_reachable, address))
+    call_with_timeout(join, CONNECT_S, partial(check_reachable, address))
 
 
-def answer(call: Callable[[], T], limit_s: float = CALL_S, hopeful: Callable[[], None] = lambda: None) -> T:
+def call_with_timeout(call: Callable[[], T], limit_s: float = CALL_S, hopeful: Callable[[], None] = lambda: None) -> T:
     """Return or raise what ``call`` does. Raises Unavailable after ``limit_s`` seconds, while the call keeps running. Until then,
     ``hopeful`` is called every KNOCKS_S seconds and may raise to stop waiting."""
     try:
@@ -115,11 +115,11 @@ def answer(call: Callable[[], T], limit_s: float = CALL_S, hopeful: Callable[[],
             raise Unavailable(f"ray: no answer within {limit_s:g} s")
         hopeful()
     if (problem := answering.exception()) is not None:
-        raise _told(problem) from problem
+        raise _translate_error(problem) from problem
     return answering.result()
 
 
-def _told(error: BaseException) -> BaseException:
+def _translate_error(error: BaseException) -> BaseException:
     """Return Unavailable for connection errors, others unchanged. GetTimeoutError is not one: it means that an actor is slow."""
     from ray.exceptions import AuthenticationError, GetTimeoutError, RaySystemError, RpcError
 

@@ -26,7 +26,7 @@ def prepare_process(head: str | None, own_address: str | None = None, pem_path: 
         if head and not ray_tls.is_enabled():
             _check_head_has_no_tls(head)
         return
-    hosts = ray_tls.own_hosts()
+    hosts = ray_tls.list_local_hosts()
     if own_address:
         hosts.add(own_address)
     if head:
@@ -36,7 +36,7 @@ def prepare_process(head: str | None, own_address: str | None = None, pem_path: 
         path = ray_tls.write_pem(pem_path, pem) if pem_path else ray_tls.hold_pem(pem)
     except OSError as error:
         raise Unavailable(f"ray: cannot store this machine's certificate: {error}") from error
-    os.environ.update(ray_tls.variables_for(path))
+    os.environ.update(ray_tls.tls_variables(path))
     if head:
         _check_head_certificate(head, path)
 

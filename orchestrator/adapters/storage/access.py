@@ -10,7 +10,7 @@ from keepstep.client.errors import SettingsError
 from orchestrator.adapters.storage.location_check import MARKS
 from orchestrator.core.access.isolation import IsolationSupport
 from workers.storage.folders import local_path
-from workers.system.private_files import STRANGERS, is_open, is_own_folder, make_storage_folder, permit, restricted_mode
+from workers.system.private_files import STRANGERS, ensure_mode, is_accessible, is_own_folder, make_storage_folder, restricted_mode
 from workers.system.unix_users import CODE_FOLDERS, MOVE_CODE, MOVE_STORAGE
 
 FOLDERS = ("jobs", "bundles", "uploads", MARKS)
@@ -19,15 +19,15 @@ FOLDERS = ("jobs", "bundles", "uploads", MARKS)
 PASSAGES = {"jobs": 0o1005, "bundles": 0o1001, "uploads": 0o1001}
 
 
-def close_storage(url: str) -> None:
+def restrict_storage(url: str) -> None:
     """Close KeepStep's folders in storage to users that share no group with it. Raises SettingsError if all users can write there."""
     if (home := local_path(url)) is None:
         return
     for folder in (home / name for name in FOLDERS):
         if is_own_folder(folder) and not _is_passage(folder):
             with suppress(OSError):  # not every file system has permissions
-                permit(folder, restricted_mode(folder))
-    if (problem := _writable(home)) is not None:
+                ensure_mode(folder, restricted_mode(folder))
+    if (problem := _find_write_exposure(home)) is not None:
         raise SettingsError(f"storage: {'; '.join(problem)}")
 
 
@@ -44,8 +44,8 @@ def open_passages(url: str) -> None:
     if obstacle := _find_obstacle(home, "the storage", MOVE_STORAGE):
         raise PermissionError(obstacle)
     for name, mode in PASSAGES.items():
-        permit(home / name, restricted_mode(home / name) | mode)
-    permit(home, home.stat().st_mode | 0o001)
+        ensure_mode(home / name, restricted_mode(home / name) | mode)
+    ensure_mode(home, home.stat().st_mode | 0o001)
 
 
 def _find_obstacle(folder: Path, content: str, remedy: str) -> str | None:
@@ -68,24 +68,24 @@ def share_by_name(url: str) -> None:
     """Let all who know its name read a bundle or an upload. Raises OSError."""
     if (top := local_path(url)) is not None and top.exists():
         for path in (top, *top.rglob("*")):
-            permit(path, path.stat().st_mode | (0o005 if path.is_dir() else 0o004))
+            ensure_mode(path, path.stat().st_mode | (0o005 if path.is_dir() else 0o004))
 
 
-def access_problem(url: str) -> tuple[str, str] | None:
+def find_access_problem(url: str) -> tuple[str, str] | None:
     """Return how every user of this machine can get at the files of jobs, and the remedy. None if they cannot."""
     home = local_path(url)
-    return None if home is None else _writable(home) or _readable(home)
+    return None if home is None else _find_write_exposure(home) or _find_read_exposure(home)
 
 
-def _writable(home: Path) -> tuple[str, str] | None:
-    if not home.is_dir() or not home.stat().st_mode & 0o002 or not is_open(home, STRANGERS):
+def _find_write_exposure(home: Path) -> tuple[str, str] | None:
+    if not home.is_dir() or not home.stat().st_mode & 0o002 or not is_accessible(home, STRANGERS):
         return None
     own = f"set KEEPSTEP_STORAGE={home / 'keepstep'}, which KeepStep creates with private access"
     return f"every user of this machine can write to {home}, and so change the code of jobs", f"run `chmod o-w {home}`, or {own}"
 
 
-def _readable(home: Path) -> tuple[str, str] | None:
+def _find_read_exposure(home: Path) -> tuple[str, str] | None:
     for folder in (home / name for name in FOLDERS):
-        if folder.is_dir() and is_open(folder, STRANGERS) and not _is_passage(folder):
+        if folder.is_dir() and is_accessible(folder, STRANGERS) and not _is_passage(folder):
             return f"every user of this machine can read {folder}", f"run `chmod o= {folder}`"
     return None

@@ -19,7 +19,7 @@ import fsspec
 
 from keepstep.common.validation.limits import MAX_PACKED
 from orchestrator.adapters.storage import zip_check
-from orchestrator.adapters.storage.zip_check import BadBundle
+from orchestrator.adapters.storage.zip_check import BadBundleError
 from workers.preparation.bundle import open_bundle
 from workers.storage.folders import open_folder
 
@@ -29,11 +29,11 @@ SHA256 = re.compile(r"[0-9a-f]{64}")
 PART = re.compile(r"[0-9a-f]{64}\.zip\.part-[0-9a-f]{32}")  # a partial file
 
 
-class BundleTooLarge(BadBundle):
+class BundleTooLargeError(BadBundleError):
     """The bundle has more than MAX_PACKED bytes."""
 
 
-class Bundles:
+class BundleStore:
     """The bundles in one folder or fsspec URL: ``<root>/<sha256>.zip``. ``require_home``: see ``location_check.require_marker``."""
 
     def __init__(self, root: str, require_home: Callable[[], None] = lambda: None) -> None:
@@ -62,8 +62,8 @@ class Bundles:
         """Check a bundle and store it, or renew it if it exists. Raises BadBundle, BundleTooLarge, OSError."""
         found = hash_bundle(file)
         if found != sha:
-            raise BadBundle(f"the uploaded data has sha256 {found}, not {sha}; upload the bundle again")
-        zip_check.check(file)
+            raise BadBundleError(f"the uploaded data has sha256 {found}, not {sha}; upload the bundle again")
+        zip_check.check_zip(file)
         self.store(sha, file)
 
     def store(self, sha: str, file: Path) -> None:
@@ -127,7 +127,7 @@ class Bundles:
 def hash_bundle(file: Path) -> str:
     """Return the sha256 of a file. Raises BundleTooLarge."""
     if file.stat().st_size > MAX_PACKED:
-        raise BundleTooLarge(
+        raise BundleTooLargeError(
             f"the bundle is larger than {MAX_PACKED // 1024**2} MiB; leave data out with .keepstepignore and read it from shared storage"
         )
     with file.open("rb") as content:
@@ -136,5 +136,5 @@ def hash_bundle(file: Path) -> str:
 
 def _file_name(sha: str) -> str:
     if SHA256.fullmatch(sha) is None:
-        raise BadBundle(f"{sha[:80]!r} is not a sha256, which has 64 characters from 0-9 and a-f")
+        raise BadBundleError(f"{sha[:80]!r} is not a sha256, which has 64 characters from 0-9 and a-f")
     return f"{sha}.zip"

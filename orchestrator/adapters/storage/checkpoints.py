@@ -9,15 +9,15 @@ from typing import TypeVar
 
 from keepstep.state.tree import StateError
 from orchestrator.errors import Unavailable
-from orchestrator.ports import Archive
+from orchestrator.ports import ArchiveStream
 from workers.checkpoint import archive as archives
 from workers.checkpoint import catalog
 from workers.checkpoint.verification_files import remove_bases
-from workers.contract.agent_messages import Unfit
+from workers.contract.agent_messages import RestoreRejection
 from workers.contract.messages import CheckpointRecord
-from workers.storage.folders import local_path, open_folder, unusable
+from workers.storage.folders import find_url_problem, local_path, open_folder
 from workers.storage.owner import require_mounted
-from workers.system.background import Calls
+from workers.system.background import BoundedExecutor
 from workers.system.file_rights import FileUser, file_rights_of
 
 READERS = 4
@@ -30,26 +30,26 @@ class StoredCheckpoints:
 
     def __init__(self, require_home: Callable[[], None] = lambda: None) -> None:
         self._require_home = require_home
-        self._changes = Calls(READERS)
-        self._verifications = Calls(READERS)  # separate, because each takes minutes
-        self._trials = Calls(READERS)  # separate, because every submit needs one
-        self._listings = Calls(READERS)  # separate, because the control loop needs them when jobs end
-        self._cleanups = Calls()
+        self._changes = BoundedExecutor(READERS)
+        self._verifications = BoundedExecutor(READERS)  # separate, because each takes minutes
+        self._trials = BoundedExecutor(READERS)  # separate, because every submit needs one
+        self._listings = BoundedExecutor(READERS)  # separate, because the control loop needs them when jobs end
+        self._cleanups = BoundedExecutor()
 
     def unusable(self, url: str) -> str | None:
         """Return why ``url`` cannot be used as storage, with the remedy; None: no problem found."""
-        return self._answer(lambda: unusable(url), self._trials)
+        return self._answer(lambda: find_url_problem(url), self._trials)
 
     def inspect(self, url: str, world_size: int | None, user: FileUser | None) -> int:
         """Return the step of the checkpoint at ``url``. Raises FileNotFoundError if there is none, and ValueError if it is incomplete or
         does not suit ``world_size`` ranks. ``user``: whose rights to use; None: the server's."""
 
         def look() -> int | None:
-            if local_path(url) is None and (problem := unusable(url)):
+            if local_path(url) is None and (problem := find_url_problem(url)):
                 raise StateError(problem)
             try:
                 with file_rights_of(user):
-                    return catalog.inspect(url, world_size)
+                    return catalog.inspect_checkpoint(url, world_size)
             except (FileNotFoundError, NotADirectoryError):
                 return None
             except PermissionError as error:
@@ -63,8 +63,8 @@ class StoredCheckpoints:
 
     def verify(self, url: str) -> str | None:
         """Read every byte of a checkpoint. Return the problem as a sentence; None: the checkpoint is intact."""
-        problem = self._answer(lambda: catalog.verify(url, scan=True), self._verifications)
-        if problem is not None and problem.why is not Unfit.DAMAGED:  # its bytes could not be read, so they may be sound
+        problem = self._answer(lambda: catalog.verify_checkpoint(url, scan=True), self._verifications)
+        if problem is not None and problem.why is not RestoreRejection.DAMAGED:  # its bytes could not be read, so they may be sound
             raise Unavailable(f"{url}: {problem}")
         return problem.text if problem is not None else None
 
@@ -74,8 +74,8 @@ class StoredCheckpoints:
 
         def look() -> dict[str, CheckpointRecord | None]:
             deadline = time.monotonic() + LISTING_S  # otherwise, forged manifests could hold a reader for days
-            records = {found.url: found.record for found in catalog.catalog(url, scan=True, deadline=deadline) if found.manifest}
-            if not records and not catalog.ever_committed(url):
+            records = {found.url: found.record for found in catalog.list_checkpoints(url, scan=True, deadline=deadline) if found.manifest}
+            if not records and not catalog.has_ever_committed(url):
                 require_mounted(url, is_claimed=expected)
             return records
 
@@ -83,17 +83,17 @@ class StoredCheckpoints:
 
     def pin(self, url: str) -> bool:
         """Protect a checkpoint from retention. Return False if it no longer exists. Raises ValueError if a link has replaced it."""
-        return self._answer(lambda: catalog.pin(url), damage=ValueError)
+        return self._answer(lambda: catalog.pin_checkpoint(url), damage=ValueError)
 
     def unpin(self, url: str) -> None:
         """Undo ``pin``. Raises the same errors."""
-        self._answer(lambda: catalog.unpin(url), damage=ValueError)
+        self._answer(lambda: catalog.unpin_checkpoint(url), damage=ValueError)
 
-    def archive(self, url: str) -> Archive:
+    def archive(self, url: str) -> ArchiveStream:
         """Return a checkpoint as a tar. Raises ValueError if its manifest is unreadable."""
         held: list[int] = []
-        size, chunks = self._answer(lambda: archives.archive(url, held.append), damage=ValueError)
-        return Archive(size, _checked(chunks), sum(held))
+        size, chunks = self._answer(lambda: archives.stream_archive(url, held.append), damage=ValueError)
+        return ArchiveStream(size, _translate_state_errors(chunks), sum(held))
 
     def discard_bases(self, url: str, last_attempt: int) -> None:
         """Remove a job's base checkpoints in the background. If that fails, they go with its folder."""
@@ -114,7 +114,11 @@ class StoredCheckpoints:
             raise Unavailable(f"storage: some files in {url} cannot be removed, because they are in use or protected")
 
     def _answer(
-        self, ask: Callable[[], T], calls: Calls | None = None, damage: type[Exception] = Unavailable, limit_s: float | None = None
+        self,
+        ask: Callable[[], T],
+        calls: BoundedExecutor | None = None,
+        damage: type[Exception] = Unavailable,
+        limit_s: float | None = None,
     ) -> T:
         """Call ``ask``. Raises Unavailable if storage does not answer, ``damage`` if it holds something that KeepStep did not write."""
         try:
@@ -125,7 +129,7 @@ class StoredCheckpoints:
             raise Unavailable(f"storage: {error}") from error
 
 
-def _checked(chunks: Generator[bytes]) -> Generator[bytes]:
+def _translate_state_errors(chunks: Generator[bytes]) -> Generator[bytes]:
     try:
         yield from chunks
     except StateError as error:

@@ -19,8 +19,8 @@ from typing import IO, cast
 from keepstep.client.submission.bundle import EPOCH, MIB
 from keepstep.common.validation.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
 from orchestrator.adapters.storage import zip_check
-from orchestrator.adapters.storage.bundles import BundleTooLarge, hash_bundle
-from orchestrator.adapters.storage.zip_check import BadBundle
+from orchestrator.adapters.storage.bundles import BundleTooLargeError, hash_bundle
+from orchestrator.adapters.storage.zip_check import BadBundleError
 from workers.preparation.bundle import open_bundle
 
 GZIP_MAGIC = b"\x1f\x8b"
@@ -56,13 +56,13 @@ def stage_bundle(upload: IO[bytes], target: IO[bytes]) -> StagedBundle:
     if head.startswith(GZIP_MAGIC):
         _convert_tar(upload, target)
     elif head.startswith(TAR_MAGIC, TAR_MAGIC_OFFSET):  # zipfile would find a zip among its files, and read only that
-        raise BadBundle("is a tar without compression; run `gzip` on it, and send the tar.gz")
+        raise BadBundleError("is a tar without compression; run `gzip` on it, and send the tar.gz")
     else:
         shutil.copyfileobj(upload, target)
     target.flush()
     path = Path(target.name)
     sha256 = hash_bundle(path)
-    return StagedBundle(path, sha256, zip_check.check(path))
+    return StagedBundle(path, sha256, zip_check.check_zip(path))
 
 
 class _MeteredReader:
@@ -75,7 +75,7 @@ class _MeteredReader:
 
     def read(self, size: int) -> bytes:
         if time.monotonic() > self._deadline:
-            raise BadBundle(f"reading the tar.gz took more than {CONVERT_S:g} s; {REPACK}")
+            raise BadBundleError(f"reading the tar.gz took more than {CONVERT_S:g} s; {REPACK}")
         if size > self.allowance:
             raise tarfile.ReadError("a header is too large")
         self.allowance -= size
@@ -90,7 +90,7 @@ def _convert_tar(upload: IO[bytes], target: IO[bytes]) -> None:
             if any(padding) or unpacked.read(1):
                 raise tarfile.ReadError("data follows its last entry")
     except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, ValueError, IndexError) as error:
-        raise BadBundle(f"not a valid tar.gz: {error}; {REPACK}") from error
+        raise BadBundleError(f"not a valid tar.gz: {error}; {REPACK}") from error
 
 
 def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
@@ -107,16 +107,16 @@ def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
                 raise tarfile.ReadError("a header is invalid")
             total_bytes += member.size
             if count > MAX_ENTRIES:
-                raise BadBundle(f"has more than {MAX_ENTRIES} entries; {LEAVE_OUT}")
+                raise BadBundleError(f"has more than {MAX_ENTRIES} entries; {LEAVE_OUT}")
             if total_bytes > MAX_UNPACKED:
-                raise BadBundle(f"unpacks to more than {MAX_UNPACKED // MIB} MiB; {LEAVE_OUT}")
+                raise BadBundleError(f"unpacks to more than {MAX_UNPACKED // MIB} MiB; {LEAVE_OUT}")
             directory_bytes += zip_check.DIRECTORY_HEADER + len(member.name.encode(errors="replace"))
             zip_check.check_directory_size(directory_bytes)
             reader.allowance = member.size + HEADER_BYTES
             _copy_entry(tar, member, bundle)
             reader.allowance = HEADER_BYTES
             if target.tell() > MAX_PACKED:
-                raise BundleTooLarge(f"as a zip, the code is larger than {MAX_PACKED // MIB} MiB; {LEAVE_OUT}")
+                raise BundleTooLargeError(f"as a zip, the code is larger than {MAX_PACKED // MIB} MiB; {LEAVE_OUT}")
 
 
 def _copy_entry(tar: tarfile.TarFile, member: tarfile.TarInfo, bundle: zipfile.ZipFile) -> None:
@@ -130,10 +130,10 @@ def _copy_entry(tar: tarfile.TarFile, member: tarfile.TarInfo, bundle: zipfile.Z
         bundle.writestr(folder, b"")
         return
     if member.islnk():
-        raise BadBundle(f"{name!r} is a link to {member.linkname!r}; pack it again with `tar --hard-dereference -czf`")
+        raise BadBundleError(f"{name!r} is a link to {member.linkname!r}; pack it again with `tar --hard-dereference -czf`")
     content = tar.extractfile(member) if member.isfile() else None
     if content is None:
-        raise BadBundle(f"{name!r} is a link or a special file; leave it out, or {REPACK}, which follows links")
+        raise BadBundleError(f"{name!r} is a link or a special file; leave it out, or {REPACK}, which follows links")
     mode = 0o755 if member.mode & stat.S_IXUSR else 0o644
     entry = zipfile.ZipInfo(name, EPOCH)
     entry.external_attr = (stat.S_IFREG | mode) << 16

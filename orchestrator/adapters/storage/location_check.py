@@ -27,7 +27,7 @@ def require_home(store: SqlStore, url: str) -> None:
 def require_files(store: SqlStore, url: str) -> None:
     """Like ``require_home``, but also if the URL is the same: an unmounted share would look as if all jobs were deleted."""
     mark = store.installation()
-    if store.storage() == url and not _still_marked(url, mark):
+    if store.storage() == url and not _still_has_marker(url, mark):
         raise SettingsError(
             f"storage: {url} does not hold the files of this database's jobs; put them back first, "
             f"or create an empty file {url}/{MARKS}/{mark} to continue without them"
@@ -38,7 +38,7 @@ def require_files(store: SqlStore, url: str) -> None:
 def require_marker(store: SqlStore, url: str) -> None:
     """Raise OSError if ``url`` has lost its marker, as a bare mount point has."""
     mark = store.installation()
-    if store.storage() == url and not _marked(url, mark):
+    if store.storage() == url and not _has_marker(url, mark):
         raise OSError(f"{url} is probably not mounted. Mount it. If its files were deleted, create an empty file {url}/{MARKS}/{mark}")
 
 
@@ -55,11 +55,11 @@ def _adopt(store: SqlStore, url: str) -> None:
 def _change(store: SqlStore, known: str, url: str) -> None:
     mark = store.installation()
     try:
-        marked = _marked(url, mark)
+        marked = _has_marker(url, mark)
     except Exception as error:
         raise SettingsError(f"storage: cannot check whether {url} holds the files of this database's jobs: {error}") from error
     if marked:
-        store.set_storage(url, None if _still_marked(known, mark) else known)
+        store.set_storage(url, None if _still_has_marker(known, mark) else known)
         return
     if store.open_jobs()[0] or store.sets.open():
         raise SettingsError(
@@ -70,13 +70,13 @@ def _change(store: SqlStore, known: str, url: str) -> None:
     _adopt(store, url)
 
 
-def _marked(url: str, mark: str) -> bool:
+def _has_marker(url: str, mark: str) -> bool:
     return open_folder(url).child(MARKS).size(mark) is not None
 
 
-def _still_marked(url: str, mark: str) -> bool:
+def _still_has_marker(url: str, mark: str) -> bool:
     """Return whether the old storage still has the marker. Storage that is gone has none."""
     try:
-        return _marked(url, mark)
+        return _has_marker(url, mark)
     except Exception:
         return False

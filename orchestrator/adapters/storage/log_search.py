@@ -13,8 +13,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
-from orchestrator.adapters.storage.logs import LONGEST_LINE, LogStore, Part, backward, size, times
-from workers.logs.progress_bars import folded
+from orchestrator.adapters.storage.logs import LONGEST_LINE, LogFile, LogStore, log_size, read_backward, read_line_times
+from workers.logs.progress_bars import render_line
 
 MAX_LINES = 1000
 MAX_BYTES = 128 * 1024**2
@@ -25,7 +25,7 @@ SMALLEST_BLOCK, LARGEST_BLOCK = 4096, 256 * 1024
 
 
 @dataclass(frozen=True)
-class Line:
+class MatchedLine:
     attempt: int
     generation: int
     rank: int
@@ -34,28 +34,30 @@ class Line:
 
 
 @dataclass(frozen=True)
-class Found:
+class LogSearchResult:
     """``lines``: newest first. ``complete``: the search reached the beginning of the logs."""
 
-    lines: list[Line]
+    lines: list[MatchedLine]
     complete: bool
 
 
-def search(logs: LogStore, text: str, rank: int | None = None, generation: int | None = None, limit: int = MAX_LINES) -> Found:
+def search_logs(
+    logs: LogStore, text: str, rank: int | None = None, generation: int | None = None, limit: int = MAX_LINES
+) -> LogSearchResult:
     """Return the newest lines of all attempts that contain ``text``, ignoring case. Raises OSError."""
-    lines: list[Line] = []
+    lines: list[MatchedLine] = []
     read, deadline = 0, time.monotonic() + MAX_S
     for item in _scan(logs, text.lower(), rank, generation):
-        if read > MAX_BYTES or time.monotonic() > deadline or (isinstance(item, Line) and len(lines) == limit):
-            return Found(lines, complete=False)
-        if isinstance(item, Line):
+        if read > MAX_BYTES or time.monotonic() > deadline or (isinstance(item, MatchedLine) and len(lines) == limit):
+            return LogSearchResult(lines, complete=False)
+        if isinstance(item, MatchedLine):
             lines.append(item)
         else:
             read += item
-    return Found(lines, complete=True)
+    return LogSearchResult(lines, complete=True)
 
 
-def _scan(logs: LogStore, text: str, rank: int | None, generation: int | None) -> Iterator[Line | int]:
+def _scan(logs: LogStore, text: str, rank: int | None, generation: int | None) -> Iterator[MatchedLine | int]:
     """Yield matching lines, and the number of bytes after each access to storage."""
     for pair in reversed(logs.generations()):
         if generation not in (None, pair[1]):
@@ -69,26 +71,28 @@ def _scan(logs: LogStore, text: str, rank: int | None, generation: int | None) -
             number, matches = turns.popleft()
             if (item := next(matches, None)) is not None:
                 turns.append((number, matches))
-                yield item if isinstance(item, int) else Line(*pair, number, *item)
+                yield item if isinstance(item, int) else MatchedLine(*pair, number, *item)
 
 
-def _matches(parts: Sequence[Part], text: str, block: int) -> Iterator[tuple[str, int] | int]:
-    start = size(parts)
+def _matches(parts: Sequence[LogFile], text: str, block: int) -> Iterator[tuple[str, int] | int]:
+    start = log_size(parts)
     for data in _whole_lines(parts, block):
         start -= len(data)
         if data and text in data.decode("utf-8", "replace").lower():
             lines = io.BytesIO(data).readlines()
-            for raw, at in reversed([*zip(lines, times(parts, [start + end for end in accumulate(map(len, lines))]), strict=True)]):
+            for raw, at in reversed(
+                [*zip(lines, read_line_times(parts, [start + end for end in accumulate(map(len, lines))]), strict=True)]
+            ):
                 line = raw.decode("utf-8", "replace")
-                if text in line.lower() and (index := (line := folded(line).rstrip("\r\n")).lower().find(text)) >= 0:
+                if text in line.lower() and (index := (line := render_line(line).rstrip("\r\n")).lower().find(text)) >= 0:
                     yield _excerpt(line, index), at
         yield len(data)
 
 
-def _whole_lines(parts: Sequence[Part], length: int) -> Iterator[bytes]:
+def _whole_lines(parts: Sequence[LogFile], length: int) -> Iterator[bytes]:
     """Yield a log in blocks of about ``length`` bytes that start with a line, the last one first. Splits lines above LONGEST_LINE."""
     rest = b""
-    for _, _, block in backward(parts, length):
+    for _, _, block in read_backward(parts, length):
         data = block + rest
         border = data.find(b"\n") + 1 or len(data)
         rest = data[:border] if border <= LONGEST_LINE else b""

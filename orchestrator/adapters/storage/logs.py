@@ -23,7 +23,7 @@ from workers.contract.names import PREPARATION_LOGS
 from workers.logs.object_store import SMALL_PART_BYTES
 from workers.logs.progress_bars import without_overwritten
 from workers.logs.timestamps import SUFFIX, read_times
-from workers.storage.folders import File, LocalFolder, RemoteFolder, open_folder
+from workers.storage.folders import LocalFolder, RemoteFolder, StoredFile, open_folder
 
 MOST_FILES = 200  # the newest; each start of an agent writes one
 LARGEST_FILE = 2 << 20  # a job can put anything there
@@ -39,13 +39,13 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Part:
+class LogFile:
     """One file of a rank's log. ``ident``: its inode, which survives a rename, or its number in storage without inodes."""
 
     folder: LocalFolder | RemoteFolder
-    file: File
+    file: StoredFile
     ident: str
-    times: File | None
+    times: StoredFile | None
 
     @property
     def size(self) -> int:
@@ -65,44 +65,44 @@ class Part:
         unknown = [0] * len(offsets)
         return self._read(self.times, partial(read_times, offsets=offsets), unknown) if offsets and self.times else unknown
 
-    def _read(self, listed: File, read: Callable[[IO[bytes]], T], if_moved: T) -> T:
+    def _read(self, listed: StoredFile, read: Callable[[IO[bytes]], T], if_moved: T) -> T:
         with suppress(FileNotFoundError), self._open(listed) as file:
             if listed.inode is None or listed.inode == os.fstat(file.fileno()).st_ino:
                 return read(file)
         return if_moved
 
-    def _open(self, listed: File) -> IO[bytes]:
+    def _open(self, listed: StoredFile) -> IO[bytes]:
         if isinstance(self.folder, RemoteFolder) and listed.size <= 2 * SMALL_PART_BYTES:  # its agent may rewrite it at any time
-            return io.BytesIO(_fetched(self.folder, listed))
+            return io.BytesIO(_fetch_file(self.folder, listed))
         return self.folder.open(listed.name)
 
 
 @lru_cache(maxsize=16)
-def _fetched(folder: RemoteFolder, listed: File) -> bytes:
+def _fetch_file(folder: RemoteFolder, listed: StoredFile) -> bytes:
     """Each listing has its own ``folder``, so a later one never gets old bytes."""
     return folder.read_at_once(listed, 2 * SMALL_PART_BYTES)
 
 
 @dataclass(frozen=True)
-class Position:
+class LogPosition:
     """A reader's position, after ``offset`` bytes. ``ident``: the part's, and a checksum of its head up to ``offset``."""
 
     ident: str
     offset: int
 
 
-def _position(part: Part, offset: int, head: bytes | None = None) -> Position:
+def _position(part: LogFile, offset: int, head: bytes | None = None) -> LogPosition:
     """``head``: the first bytes of the part, if we have them already."""
     head = part.slice(0, min(HEAD, offset)) if head is None else head[: min(HEAD, offset)]
-    return Position(f"{part.ident}x{zlib.crc32(head):x}", offset)
+    return LogPosition(f"{part.ident}x{zlib.crc32(head):x}", offset)
 
 
 @dataclass(frozen=True)
-class Chunk:
+class LogChunk:
     """The bytes of a log from ``start`` on, counted over all its ``parts``. ``heads``: the first bytes of each part that it touches, by
     index. ``skipped``: rotation removed some bytes before them."""
 
-    parts: Sequence[Part]
+    parts: Sequence[LogFile]
     start: int
     data: bytes
     heads: dict[int, bytes | None]
@@ -110,9 +110,9 @@ class Chunk:
 
     @property
     def at_end(self) -> bool:
-        return self.start + len(self.data) >= size(self.parts)
+        return self.start + len(self.data) >= log_size(self.parts)
 
-    def position(self, consumed: int) -> Position:
+    def position(self, consumed: int) -> LogPosition:
         """Return the position after the first ``consumed`` bytes."""
         offset = self.start + consumed
         for index, part in enumerate(self.parts):
@@ -135,27 +135,29 @@ class LogStore:
             found += [(attempt, generation) for generation in _numbers(self._root.child(f"a{attempt}"), GENERATION)]
         return sorted(found)
 
-    def ranks(self, attempt: int, generation: int, only: int | None = None) -> dict[int, list[Part]]:
+    def ranks(self, attempt: int, generation: int, only: int | None = None) -> dict[int, list[LogFile]]:
         """Return the parts of each rank's log, oldest first. ``only``: the one rank that is wanted."""
         folder = self._root.child(f"a{attempt:d}").child(f"g{generation:d}")
         files = {file.name: file for file in folder.files()}
-        ranks: dict[int, list[Part]] = {}
+        ranks: dict[int, list[LogFile]] = {}
         for match in sorted(filter(None, map(PART.fullmatch, files)), key=lambda match: (int(match[1]), -int(match[2] or 0))):
             if only in (None, rank := int(match[1])):
                 file = files[match[0]]
-                ranks.setdefault(rank, []).append(Part(folder, file, str(file.inode or f"n{match[2] or 0}"), files.get(file.name + SUFFIX)))
+                ranks.setdefault(rank, []).append(
+                    LogFile(folder, file, str(file.inode or f"n{match[2] or 0}"), files.get(file.name + SUFFIX))
+                )
         return ranks
 
 
-def size(parts: Sequence[Part]) -> int:
+def log_size(parts: Sequence[LogFile]) -> int:
     return sum(part.size for part in parts)
 
 
-def read(parts: Sequence[Part], after: Position | None, limit: int) -> Chunk:
+def read_log(parts: Sequence[LogFile], after: LogPosition | None, limit: int) -> LogChunk:
     """Return up to ``limit`` bytes after the position ``after``; None: from the beginning. Stops at a part that rotation has moved."""
-    found = (0, 0) if after is None else _found(parts, after)
+    found = (0, 0) if after is None else _locate_position(parts, after)
     first, offset = found or (0, 0)
-    start, data, heads = size(parts[:first]) + offset, b"", {}
+    start, data, heads = log_size(parts[:first]) + offset, b"", {}
     for index, part in enumerate(parts[first:], first):
         # The head first: if the part moves after this, we read nothing from it.
         heads[index] = part.slice(0, HEAD) if offset < part.size else None
@@ -164,10 +166,10 @@ def read(parts: Sequence[Part], after: Position | None, limit: int) -> Chunk:
         if offset + len(piece) < part.size:
             break
         offset = 0
-    return Chunk(parts, start, data, heads, skipped=found is None)
+    return LogChunk(parts, start, data, heads, skipped=found is None)
 
 
-def _found(parts: Sequence[Part], after: Position) -> tuple[int, int] | None:
+def _locate_position(parts: Sequence[LogFile], after: LogPosition) -> tuple[int, int] | None:
     """Return the index of the part that contains ``after``, and the offset there; None if rotation removed it."""
     for index, part in enumerate(parts):
         if after.ident.startswith(f"{part.ident}x") and after.offset <= part.size:
@@ -180,7 +182,7 @@ def _found(parts: Sequence[Part], after: Position) -> tuple[int, int] | None:
     return None
 
 
-def times(parts: Sequence[Part], ends: Sequence[int]) -> list[int]:
+def read_line_times(parts: Sequence[LogFile], ends: Sequence[int]) -> list[int]:
     """Return when lines were finished, in Unix nanoseconds; 0: unknown. ``ends``: where they end, ascending, counted over all parts."""
     found, start = [], 0
     for part in parts:
@@ -189,13 +191,13 @@ def times(parts: Sequence[Part], ends: Sequence[int]) -> list[int]:
     return found
 
 
-def tail(parts: Sequence[Part], lines: int, limit: int) -> tuple[Position | None, int]:
+def find_tail(parts: Sequence[LogFile], lines: int, limit: int) -> tuple[LogPosition | None, int]:
     """Return where the last ``lines`` lines begin (None: the log is empty), and how many there are. They have at most ``limit`` bytes,
     not counting overwritten states of progress bars."""
     if lines == 0:
         return _position(parts[-1], parts[-1].size), 0
     found, oldest = 0, None
-    for part, start, block in backward(parts, TAIL_BLOCK):
+    for part, start, block in read_backward(parts, TAIL_BLOCK):
         at = len(block) - (oldest is None and block.endswith(b"\n"))  # a newline at the very end does not start another line
         oldest = part, start
         while (at := block.rfind(b"\n", 0, at)) >= 0:
@@ -208,7 +210,7 @@ def tail(parts: Sequence[Part], lines: int, limit: int) -> tuple[Position | None
     return (None, 0) if oldest is None else (_position(*oldest), found + 1)
 
 
-def backward(parts: Sequence[Part], block: int) -> Iterator[tuple[Part, int, bytes]]:
+def read_backward(parts: Sequence[LogFile], block: int) -> Iterator[tuple[LogFile, int, bytes]]:
     """Yield a rank's log in blocks of up to ``block`` bytes, the last one first, each with its part and its offset there."""
     for part in reversed(parts):
         for end in range(part.size, 0, -block):
@@ -222,7 +224,7 @@ def _numbers(folder: LocalFolder | RemoteFolder, pattern: re.Pattern[str]) -> li
     return []
 
 
-def cut(data: bytes, flush: bool) -> list[bytes]:
+def split_lines(data: bytes, flush: bool) -> list[bytes]:
     """Split ``data`` into lines. The sum of their lengths is how much was consumed.
 
     Lines longer than LONGEST_LINE are split between UTF-8 characters, except progress bars that overwrite themselves. An unfinished last
@@ -237,7 +239,7 @@ def cut(data: bytes, flush: bool) -> list[bytes]:
         newline = data.find(b"\n", at)
         end = newline + 1 or len(data)
         finished = newline >= 0 or flush
-        folds = overwritten(data[at:end]) or (finished and b"\b" in data[at:end])
+        folds = count_overwritten_bytes(data[at:end]) or (finished and b"\b" in data[at:end])
         if not folds and (end - at > LONGEST_LINE or (not finished and end - at == LONGEST_LINE)):
             end = _character_border(data, at + LONGEST_LINE)
         elif not finished:
@@ -247,7 +249,7 @@ def cut(data: bytes, flush: bool) -> list[bytes]:
     return pieces
 
 
-def overwritten(line: bytes) -> int:
+def count_overwritten_bytes(line: bytes) -> int:
     """Return how many bytes precede the last carriage return, which overwrites them; 0: there is none. Ignores one in the first byte, where
     many progress bars have it, and one in the last, which may belong to a CRLF."""
     return max(0, line.rfind(b"\r", 1, len(line) - 1))
@@ -261,7 +263,7 @@ def _character_border(data: bytes, at: int) -> int:
     return at
 
 
-def preparation_log(storage_url: str) -> Generator[bytes]:
+def read_preparation_log(storage_url: str) -> Generator[bytes]:
     """Yield the logs of all nodes and attempts as UTF-8, oldest first. Raises OSError."""
     folder = open_folder(storage_url).child(PREPARATION_LOGS)
     names = sorted(file.name for file in folder.files() if file.name.endswith(".log"))

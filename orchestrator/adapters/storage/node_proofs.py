@@ -12,7 +12,7 @@ from orchestrator.adapters.storage.location_check import MARKS
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.core.nodes.shared_storage import StorageProof
 from workers.contract.health import CheckStatus
-from workers.health.storage_proof import StorageUnusable, challenge, not_shared, require_writable
+from workers.health.storage_proof import StorageUnusable, build_not_shared_error, challenge_peer, require_writable
 from workers.storage.folders import local_path
 from workers.system.background import start_thread
 
@@ -22,7 +22,7 @@ WITHOUT_LOGIN_S = 600.0  # between proofs, while no node can use the bucket
 
 
 @dataclass
-class _Watched:
+class _ProofState:
     proof: StorageProof = field(default_factory=StorageProof)
     occasion: Hashable = None
     call: Future[StorageProof] | None = None
@@ -49,12 +49,12 @@ class NodeProofs:
 
     def __init__(self, url: str, ask: Callable[[str, str, str], str | None], is_built_in: bool, wake: Callable[[], None]) -> None:
         self._url, self._ask, self._is_built_in, self._wake = url, ask, is_built_in, wake
-        self._nodes: dict[str, _Watched] = {}
+        self._nodes: dict[str, _ProofState] = {}
         self._nodes_have_access = is_built_in or local_path(url) is not None  # else jobs may bring the only login for the bucket
 
     def proofs(self, nodes: Sequence[Node], occasions: Mapping[str, Hashable]) -> dict[str, StorageProof]:
         remote = self._find_remote(nodes)
-        self._nodes = {node.id: self._nodes.get(node.id) or _Watched() for node in remote}
+        self._nodes = {node.id: self._nodes.get(node.id) or _ProofState() for node in remote}
         for node in remote:
             self._nodes[node.id].collect()
             self._nodes_have_access |= node.cpus > 0 and self._nodes[node.id].proof.status is CheckStatus.PASSED
@@ -88,18 +88,21 @@ class NodeProofs:
         try:
             why = challenge_node(self._url, partial(self._ask, node_id, self._url))
         except StorageUnusable as error:
-            return _unknown(f"the server cannot use it ({error})")
+            return _make_unknown_proof(f"the server cannot use it ({error})")
         except Exception as error:  # Ray, or a node of another version
-            return _unknown(str(error))
+            return _make_unknown_proof(str(error))
         if why is None:
             return StorageProof(CheckStatus.PASSED)
-        problem = not_shared(self._url, why)
+        problem = build_not_shared_error(self._url, why)
         return StorageProof(CheckStatus.FAILED, _sentence(str(problem)), _sentence(problem.remedy))
 
 
 def challenge_node(url: str, ask: Callable[[str], str | None]) -> str | None:
-    """Like ``challenge``, but blame the node only if the storage works for the server. Raises StorageUnusable, and what ``ask`` raises."""
-    why = challenge(url, ask)
+    """Like ``challenge_peer``, but blame the node only if the storage works for the server.
+
+    Raises StorageUnusable, and what ``ask`` raises.
+    """
+    why = challenge_peer(url, ask)
     if why is not None:
         if why.startswith("DISK_FULL"):  # the node has seen our file
             raise StorageUnusable("it is full")
@@ -107,7 +110,7 @@ def challenge_node(url: str, ask: Callable[[str], str | None]) -> str | None:
     return why
 
 
-def _unknown(why: str) -> StorageProof:
+def _make_unknown_proof(why: str) -> StorageProof:
     message = f"KeepStep could not verify that it shares the storage: {why}."
     return StorageProof(CheckStatus.UNKNOWN, message, "KeepStep tries again. If this lasts, run `keepstep doctor` on the server.")
 

@@ -13,9 +13,9 @@ import subprocess
 from pathlib import Path
 
 from workers.files.index import TOPS
-from workers.files.mirror import Mirror
+from workers.files.mirror import FileMirror
 from workers.files.script_files import ScriptFiles
-from workers.files.tree import locate, read_unchanged, walk
+from workers.files.tree import locate_file, read_unchanged, walk_files
 from workers.storage.folders import LocalFolder, RemoteFolder, local_path, open_folder
 from workers.system.private_files import make_storage_folder
 
@@ -56,7 +56,7 @@ def _copy_to_folder(source: Path, target: Path, staging: Path) -> None:
 def _redirect_links(staging: Path, source: Path, target: Path) -> None:
     """Otherwise a script would read outdated files through its own links, and write into a folder that the user deletes."""
     old_paths = (source, source.resolve())
-    for path, info in walk(LocalFolder(staging, staging), JOBS):
+    for path, info in walk_files(LocalFolder(staging, staging), JOBS):
         if stat.S_ISLNK(info.st_mode):
             destination = (staging / path).readlink()
             rest = next((destination.relative_to(old) for old in old_paths if destination.is_relative_to(old)), None)
@@ -98,13 +98,13 @@ def _copy_to_bucket(source: Path, url: str) -> None:
         target.remove_all()
         for top in set(os.listdir(files.home)).difference(TOPS):
             _upload_tree(files.root, top, target)
-        Mirror(files.home, job_url, _log.warning).export(files.read_start_ns())  # a bucket has its own format for these
+        FileMirror(files.home, job_url, _log.warning).export(files.read_start_ns())  # a bucket has its own format for these
 
 
 def _upload_tree(root: LocalFolder, top: str, target: LocalFolder | RemoteFolder) -> None:
-    for path, info in walk(root, top):
+    for path, info in walk_files(root, top):
         if stat.S_ISDIR(info.st_mode):
             raise OSError(f"{path!r} in {root.url} is a mount point, unreadable or too deep")
         if stat.S_ISREG(info.st_mode):
-            folder, name = locate(target, path)
+            folder, name = locate_file(target, path)
             folder.write(name, read_unchanged(root, path, info, lambda: None))

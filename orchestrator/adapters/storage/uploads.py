@@ -12,16 +12,16 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import asdict, dataclass, replace
 
-from keepstep.client.transfer.upload_manifest import MANIFEST, PARTS, SCHEME, UPLOAD_ID, Manifest, belongs_to, checksum
-from orchestrator.errors import NotFound, Refused
-from workers.storage.folders import LocalFolder, RemoteFolder, StorageFull, open_folder, read_small
+from keepstep.client.transfer.upload_manifest import MANIFEST, PARTS, SCHEME, UPLOAD_ID, UploadManifest, matches_upload_id, part_checksum
+from orchestrator.errors import NotFoundError, RefusedError
+from workers.storage.folders import LocalFolder, RemoteFolder, StorageFull, open_folder, read_small_file
 
 SUMMARY = "summary.json"
 SENDERS = "senders"
 
 
 @dataclass(frozen=True)
-class Upload:
+class UploadRecord:
     """``updated_at``: Unix seconds. The defaults describe the remains of an upload whose deletion was interrupted."""
 
     id: str
@@ -31,7 +31,7 @@ class Upload:
     updated_at: float = 0.0
 
 
-class Uploads:
+class UploadStore:
     """Methods raise OSError. Ids must match UPLOAD_ID."""
 
     def __init__(self, root: str) -> None:
@@ -41,21 +41,21 @@ class Uploads:
         return open_folder(self._root).child(upload_id)
 
     def _receipts(self, upload_id: str, sender: str) -> LocalFolder | RemoteFolder:
-        return self._folder(upload_id).child(SENDERS).child(checksum(sender.encode()))
+        return self._folder(upload_id).child(SENDERS).child(part_checksum(sender.encode()))
 
     def announce(
         self, upload_id: str, data: bytes, sender: str | None = None, check_size: Callable[[int], None] = lambda size: None
-    ) -> tuple[Upload, list[str]]:
+    ) -> tuple[UploadRecord, list[str]]:
         """Begin, continue or finish the upload with this manifest. Return it and the parts that it lacks. Raises Refused.
 
         ``sender``: a user who must also send the parts that others have stored.
         ``check_size`` gets the bytes of the whole upload before anything is written."""
         try:
-            manifest = Manifest.parse(data)
-            if not belongs_to(upload_id, data):
+            manifest = UploadManifest.parse(data)
+            if not matches_upload_id(upload_id, data):
                 raise ValueError("the id must end with the first 16 hex digits of its SHA-256; send it again")
         except ValueError as error:
-            raise Refused("bad_upload", str(error), "manifest") from error
+            raise RefusedError("bad_upload", str(error), "manifest") from error
         check_size(manifest.size + len(data))
         folder = self._folder(upload_id)
         stored = {file.name for file in folder.child(PARTS).files()}
@@ -64,7 +64,7 @@ class Uploads:
             _write(folder, MANIFEST, data)
             for leftover in stored.difference(manifest.parts):  # of a server that was killed while it wrote
                 folder.child(PARTS).remove(leftover)
-        upload = Upload(upload_id, not missing, len(manifest.files), manifest.size, time.time())
+        upload = UploadRecord(upload_id, not missing, len(manifest.files), manifest.size, time.time())
         _write(folder, SUMMARY, json.dumps(asdict(upload)).encode())
         if sender is not None:
             sent = stored & {file.name for file in self._receipts(upload_id, sender).files()}
@@ -73,8 +73,8 @@ class Uploads:
 
     def put_part(self, upload_id: str, name: str, data: bytes, sender: str | None = None) -> None:
         """Verify and store a part. Raises NotFound, Refused."""
-        if (found := checksum(data)) != name:
-            raise Refused("bad_upload", f"the data that arrived has the checksum {found}; send it again", "checksum")
+        if (found := part_checksum(data)) != name:
+            raise RefusedError("bad_upload", f"the data that arrived has the checksum {found}; send it again", "checksum")
         if not self.get(upload_id).complete:
             _write(self._folder(upload_id).child(PARTS), name, data)
         if sender is not None and self._folder(upload_id).child(PARTS).size(name) is not None:
@@ -85,19 +85,19 @@ class Uploads:
         folder = self._folder(upload_id)
         return sum(file.size for file in (*folder.files(), *folder.child(PARTS).files()))
 
-    def get(self, upload_id: str) -> Upload:
+    def get(self, upload_id: str) -> UploadRecord:
         """Raises NotFound ``upload_not_found``."""
         if (found := self._find(upload_id)) is None:
-            raise NotFound("upload_not_found", f"upload {upload_id} does not exist; `keepstep upload --list` shows all uploads")
+            raise NotFoundError("upload_not_found", f"upload {upload_id} does not exist; `keepstep upload --list` shows all uploads")
         return found
 
-    def _find(self, upload_id: str) -> Upload | None:
+    def _find(self, upload_id: str) -> UploadRecord | None:
         try:
-            return Upload(**json.loads(read_small(self._folder(upload_id), SUMMARY)))
+            return UploadRecord(**json.loads(read_small_file(self._folder(upload_id), SUMMARY)))
         except FileNotFoundError:
-            return Upload(upload_id) if self._folder(upload_id).exists() else None
+            return UploadRecord(upload_id) if self._folder(upload_id).exists() else None
 
-    def all(self) -> list[Upload]:
+    def all(self) -> list[UploadRecord]:
         """Return all uploads, newest first."""
         found = (self._find(name) for name in open_folder(self._root).folders() if re.fullmatch(UPLOAD_ID, name))
         return sorted(filter(None, found), key=lambda upload: -upload.updated_at)
@@ -122,4 +122,4 @@ def _write(folder: LocalFolder | RemoteFolder, name: str, data: bytes) -> None:
     try:
         folder.write(name, [data])
     except StorageFull as error:
-        raise Refused("storage_full", "the server's storage is full; free some space, then upload again to continue") from error
+        raise RefusedError("storage_full", "the server's storage is full; free some space, then upload again to continue") from error

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from orchestrator.core.access.permissions import ALL_PROJECTS, User, UserRole
+from orchestrator.core.access.permissions import ALL_PROJECTS, UserRecord, UserRole
 from orchestrator.core.model.projects import Project
 
 # Above the defaults of useradd's subordinate ids, systemd's containers, FreeIPA and SSSD.
@@ -21,13 +21,13 @@ class IsolationSupport:
     obstacles: tuple[str, ...] = ()
 
 
-def shared_projects(projects: Sequence[Project], users: Sequence[User]) -> list[Project]:
+def shared_projects(projects: Sequence[Project], users: Sequence[UserRecord]) -> list[Project]:
     """Return the projects in which someone other than an admin may run jobs."""
     joined = {name for user in users if user.role in (UserRole.SUBMITTER, UserRole.OPERATOR) for name in user.projects}
     return [project for project in projects if project.name in joined or ALL_PROJECTS in joined]
 
 
-def isolation_gaps(projects: Sequence[Project], users: Sequence[User], support: IsolationSupport) -> list[str]:
+def isolation_gaps(projects: Sequence[Project], users: Sequence[UserRecord], support: IsolationSupport) -> list[str]:
     """Return a text for each gap that affects one of the ``users`` who is not an admin. A person alone has none."""
     shared = shared_projects(projects, users)
     exposed = [project for project in shared if not support.switches_users and project.unix_user is None]

@@ -28,31 +28,36 @@ class Permission(StrEnum):
     ADMINISTER = "manage users and projects, and read the audit log"
 
 
-class Reach(Enum):
+class PermissionScope(Enum):
     OWN = auto()  # in the user's projects
     ALL = auto()
 
 
 _P = Permission
-TABLE: dict[UserRole, dict[Permission, Reach]] = {
-    UserRole.VIEWER: {_P.VIEW: Reach.OWN},
-    UserRole.SUBMITTER: {_P.VIEW: Reach.OWN, _P.STOP: Reach.OWN, _P.RUN: Reach.OWN},
-    UserRole.OPERATOR: {_P.VIEW: Reach.ALL, _P.STOP: Reach.ALL, _P.RUN: Reach.OWN, _P.OPERATE: Reach.ALL},
-    UserRole.ADMIN: dict.fromkeys(Permission, Reach.ALL),
+TABLE: dict[UserRole, dict[Permission, PermissionScope]] = {
+    UserRole.VIEWER: {_P.VIEW: PermissionScope.OWN},
+    UserRole.SUBMITTER: {_P.VIEW: PermissionScope.OWN, _P.STOP: PermissionScope.OWN, _P.RUN: PermissionScope.OWN},
+    UserRole.OPERATOR: {
+        _P.VIEW: PermissionScope.ALL,
+        _P.STOP: PermissionScope.ALL,
+        _P.RUN: PermissionScope.OWN,
+        _P.OPERATE: PermissionScope.ALL,
+    },
+    UserRole.ADMIN: dict.fromkeys(Permission, PermissionScope.ALL),
 }
 
 
-def reach(role: UserRole, projects: frozenset[str], permission: Permission) -> frozenset[str] | None:
+def permitted_projects(role: UserRole, projects: frozenset[str], permission: Permission) -> frozenset[str] | None:
     """Return the projects in which a user has a permission; None: in all. Whoever reads all projects may also monitor them."""
     if permission is Permission.MONITOR:
-        return None if reach(role, projects, Permission.VIEW) is None else frozenset()
+        return None if permitted_projects(role, projects, Permission.VIEW) is None else frozenset()
     if (found := TABLE[role].get(permission)) is None:
         return frozenset()
-    return None if found is Reach.ALL or ALL_PROJECTS in projects else projects
+    return None if found is PermissionScope.ALL or ALL_PROJECTS in projects else projects
 
 
 @dataclass(frozen=True)
-class User:
+class UserRecord:
     name: str
     role: UserRole
     projects: tuple[str, ...]
@@ -60,7 +65,7 @@ class User:
 
 
 @dataclass(frozen=True)
-class Token:
+class TokenRecord:
     """A token without its secret. Times are Unix seconds."""
 
     id: str
@@ -73,7 +78,7 @@ class Token:
 
 
 @dataclass(frozen=True)
-class AuditEntry:
+class AuditRecord:
     """One change, or one attempt at it. ``user`` is verified, and empty for a failed login.
 
     ``status``: of the HTTP answer; None for KeepStep's own changes, and if the server stopped before it answered."""

@@ -7,21 +7,21 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from keepstep.schemas import Findings
-from orchestrator.core.experiments.trials import Cluster, Trial
-from orchestrator.core.model.entities import Event, Job
-from orchestrator.core.model.experiment_state import Member, SetState
-from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.experiments.trials import ClusterReliability, TrialResult
+from orchestrator.core.model.entities import Job, JobEvent
+from orchestrator.core.model.experiment_state import ExperimentMember, ExperimentState
+from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.core.spec.job_spec import JobSpec
 
 
-class Seen(NamedTuple):
+class MemberObservation(NamedTuple):
     """``job``: None if it was deleted."""
 
-    member: Member
+    member: ExperimentMember
     job: Job | None
 
 
-class Score(NamedTuple):
+class MemberScore(NamedTuple):
     """A member's newest value of the metric up to its rung. ``step``: None if it has none. ``value``: None also for NaN."""
 
     step: int | None
@@ -29,40 +29,40 @@ class Score(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Roster:
+class ExperimentView:
     """The members that a rule may have to decide about. Its size does not grow with the set, except once per rung.
 
     ``scores`` (by number) and ``trials`` (by name) come from storage, so they arrive later. ``problem``: why that takes long."""
 
     counts: dict[JobState, int]
-    active: Sequence[Seen] = ()
-    due: Sequence[Seen] = ()  # the first ``max_parallel``
-    everyone: Sequence[Member] = ()  # only for a sweep, while none is active or due
-    scores: Mapping[int, Score] = field(default_factory=dict)
-    trials: Mapping[str, Trial] = field(default_factory=dict)
-    cluster: Cluster = field(default_factory=Cluster)
+    active: Sequence[MemberObservation] = ()
+    due: Sequence[MemberObservation] = ()  # the first ``max_parallel``
+    everyone: Sequence[ExperimentMember] = ()  # only for a sweep, while none is active or due
+    scores: Mapping[int, MemberScore] = field(default_factory=dict)
+    trials: Mapping[str, TrialResult] = field(default_factory=dict)
+    cluster: ClusterReliability = field(default_factory=ClusterReliability)
     problem: str = ""
 
 
-class Start(NamedTuple):
+class MemberStart(NamedTuple):
     """Make a job for a member. ``follows``: its job in the set that this one retries, whose checkpoint it starts from."""
 
-    member: Member
+    member: ExperimentMember
     spec: JobSpec
     stop_at: int | None = None
     follows: Job | None = None
 
 
 @dataclass
-class Moves:
+class ExperimentDecision:
     """One decision. The store saves it in one transaction, except for ``requests`` and ``kills``, which follow."""
 
-    state: SetState
-    members: list[Member] = field(default_factory=list)  # that have changed
-    starts: list[Start] = field(default_factory=list)
+    state: ExperimentState
+    members: list[ExperimentMember] = field(default_factory=list)  # that have changed
+    starts: list[MemberStart] = field(default_factory=list)
     promotions: dict[str, int | None] = field(default_factory=dict)  # job id -> its new ``stop_at``
-    requests: dict[str, Desired] = field(default_factory=dict)  # by job id
+    requests: dict[str, DesiredJobState] = field(default_factory=dict)  # by job id
     kills: dict[str, int] = field(default_factory=dict)  # job id -> rank
-    events: list[Event] = field(default_factory=list)
+    events: list[JobEvent] = field(default_factory=list)
     findings: Findings | None = None
     cancels: bool = False  # all members that have not ended

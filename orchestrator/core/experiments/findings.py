@@ -9,22 +9,22 @@ from keepstep.common.formatting.units import format_duration, format_percent
 from keepstep.schemas import Findings, Line, Table
 
 
-def findings(verdict: str, message: str, **parts: Any) -> Findings:
+def build_findings(verdict: str, message: str, **parts: Any) -> Findings:
     """``parts``: bars, tables, charts, notes and data."""
     found = Findings(verdict=verdict, message=message, bars=[], tables=[], charts=[], notes=[], data={})
     found.update(parts)  # type: ignore[typeddict-item]
     return found
 
 
-def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
-    return Table(title=title, columns=[*columns], rows=[[cell(value) for value in row] for row in rows])
+def build_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
+    return Table(title=title, columns=[*columns], rows=[[format_cell(value) for value in row] for row in rows])
 
 
-def line(name: str, points: Iterable[tuple[float, float | None]], guide: bool = False) -> Line:
+def build_line(name: str, points: Iterable[tuple[float, float | None]], guide: bool = False) -> Line:
     return Line(name=name, points=[(x, y, None, None) for x, y in points], guide=guide)
 
 
-def cell(value: object) -> str:
+def format_cell(value: object) -> str:
     if isinstance(value, float):
         return f"{value:,.0f}" if 1000 <= abs(value) < 1e12 else f"{value:.4g}"
     return "-" if value is None else f"{value:,}" if isinstance(value, int) else str(value)

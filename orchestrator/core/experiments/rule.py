@@ -10,46 +10,57 @@ from dataclasses import replace
 
 from keepstep.reasons import Reason, mark_source
 from orchestrator.core.experiments import sweep
-from orchestrator.core.experiments.decision import Moves, Roster
+from orchestrator.core.experiments.decision import ExperimentDecision, ExperimentView
 from orchestrator.core.experiments.studies import rule as study
 from orchestrator.core.lifecycle import chains
-from orchestrator.core.model.entities import Event, Job, Parent
-from orchestrator.core.model.experiment_state import Ending, SetState
-from orchestrator.core.model.holds import Hold
-from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.model.entities import AwaitedJob, Job, JobEvent
+from orchestrator.core.model.experiment_state import ExperimentOutcome, ExperimentState
+from orchestrator.core.model.holds import JobHold
+from orchestrator.core.model.states import DesiredJobState, JobState
 
 _S = JobState
 WORDS = {
-    "running": (_S.STARTING, _S.RUNNING, _S.RECOVERING, _S.CANCELLING), "waiting": (_S.PENDING,), "suspended": (_S.SUSPENDED,),
-    "succeeded": (_S.SUCCEEDED,), "failed": (_S.FAILED,), "cancelled": (_S.CANCELLED,),
-}  # fmt: skip
+    "running": (_S.STARTING, _S.RUNNING, _S.RECOVERING, _S.CANCELLING),
+    "waiting": (_S.PENDING,),
+    "suspended": (_S.SUSPENDED,),
+    "succeeded": (_S.SUCCEEDED,),
+    "failed": (_S.FAILED,),
+    "cancelled": (_S.CANCELLED,),
+}
 
 
-def decide(job: Job, roster: Roster, parents: Mapping[str, Parent], hold: Hold | None, now: float) -> tuple[Job, Moves]:
+def decide_experiment(
+    job: Job, roster: ExperimentView, parents: Mapping[str, AwaitedJob], hold: JobHold | None, now: float
+) -> tuple[Job, ExperimentDecision]:
     assert job.set_state is not None
-    moves = Moves(replace(job.set_state, counts=roster.counts))
-    if job.chain.awaits and job.desired is Desired.RUN:
-        step = chains.follow(replace(job, state=_S.PENDING, suspended_at=None), parents, now)
+    moves = ExperimentDecision(replace(job.set_state, counts=roster.counts))
+    if job.chain.awaits and job.desired is DesiredJobState.RUN:
+        step = chains.decide_chained_job(replace(job, state=_S.PENDING, suspended_at=None), parents, now)
         moves.events += step.events
         return step.job, moves
-    if job.desired is Desired.CANCEL and moves.state.ending is None:
-        moves.state = replace(moves.state, ending=Ending(_S.CANCELLED, Reason.CANCELLED, ""))
+    if job.desired is DesiredJobState.CANCEL and moves.state.ending is None:
+        moves.state = replace(moves.state, ending=ExperimentOutcome(_S.CANCELLED, Reason.CANCELLED, ""))
     if moves.state.ending is None:
-        may_start = job.desired is Desired.RUN and hold is None
-        (sweep.advance if job.spec.sweep else study.advance)(job, roster, moves, may_start, now)
+        may_start = job.desired is DesiredJobState.RUN and hold is None
+        (sweep.advance_sweep if job.spec.sweep else study.advance_study)(job, roster, moves, may_start, now)
     moves.cancels = moves.state.ending is not None and not all(state.final for state in roster.counts)
     state, reason, message = _status(job, roster, moves, hold)
     if (state, reason) != (job.state, job.reason):
-        moves.events.append(Event(job.id, now, str(reason), message))
+        moves.events.append(JobEvent(job.id, now, str(reason), message))
     return replace(
-        job, state=state, reason=str(reason), message=message, set_state=moves.state, ended_at=now if state.final else None,
+        job,
+        state=state,
+        reason=str(reason),
+        message=message,
+        set_state=moves.state,
+        ended_at=now if state.final else None,
         started_at=job.started_at or (now if roster.counts.keys() - {_S.PENDING} else None),
         suspended_at=(job.suspended_at or now) if state is _S.SUSPENDED else None,
-    ), moves  # fmt: skip
+    ), moves
 
 
-def _status(job: Job, roster: Roster, moves: Moves, hold: Hold | None) -> tuple[JobState, str, str]:
-    ending, counts = moves.state.ending, summary(job, moves.state)
+def _status(job: Job, roster: ExperimentView, moves: ExperimentDecision, hold: JobHold | None) -> tuple[JobState, str, str]:
+    ending, counts = moves.state.ending, summarize_members(job, moves.state)
     if ending is not None and not moves.cancels:
         return ending.state, ending.reason, ending.message or f"cancelled; {counts}"
     if ending is not None and ending.state is _S.CANCELLED:
@@ -57,9 +68,9 @@ def _status(job: Job, roster: Roster, moves: Moves, hold: Hold | None) -> tuple[
     if ending is not None:
         return _S.RUNNING, Reason.TRAINING, f"ending its other members; {counts}"
     runs = any(state in roster.counts for state in WORDS["running"])
-    if job.desired is Desired.SUSPEND or hold is not None:
+    if job.desired is DesiredJobState.SUSPEND or hold is not None:
         reason, text = Reason.SUSPENDED, f"suspended; {counts}"
-        if job.desired is Desired.RUN and hold is not None:
+        if job.desired is DesiredJobState.RUN and hold is not None:
             reason, text = hold.reason, f"suspended, because {hold.why}; {counts}; {hold.remedy}"
         if runs or _S.PENDING in roster.counts:
             return job.state, Reason.SUSPEND_REQUESTED, f"its members are saving their state; {counts}"
@@ -73,7 +84,7 @@ def _status(job: Job, roster: Roster, moves: Moves, hold: Hold | None) -> tuple[
     return _S.RUNNING, Reason.TRAINING, text
 
 
-def summary(job: Job, state: SetState) -> str:
+def summarize_members(job: Job, state: ExperimentState) -> str:
     """Return "27 members: 8 running, 3 suspended, 16 not started"."""
     counts = {word: sum(state.counts.get(each, 0) for each in states) for word, states in WORDS.items()}
     if job.spec.sweep:

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from keepstep.protocol.trial_facts import TrialFacts, read_facts
 from keepstep.reasons import Reason, mark_source
 from orchestrator.core.insights.bottleneck import MeanStep, mean_step
-from orchestrator.core.ledger.totals import Totals
-from orchestrator.core.model.entities import Attempt, Checkpoint, Event, Job
+from orchestrator.core.ledger.totals import LedgerTotals
+from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.changes import with_changes
@@ -29,7 +29,7 @@ PRIOR_NODE_HOURS = 24_000 / 6.5  # per failure: Kokolis et al., "Revisiting Reli
 FEWEST_TIMED = 5  # steps
 
 
-class Point(NamedTuple):
+class CurvePoint(NamedTuple):
     """``at``: Unix seconds. ``value``: None for NaN and infinity."""
 
     step: int
@@ -37,11 +37,11 @@ class Point(NamedTuple):
     value: float | None
 
 
-Curve = Sequence[Point]
+TrialCurve = Sequence[CurvePoint]
 
 
 @dataclass(frozen=True)
-class Cluster:
+class ClusterReliability:
     """The cluster's failures of the last 30 days, without drills and errors of scripts."""
 
     failures: int = 0
@@ -64,18 +64,18 @@ class Cluster:
 
 
 @dataclass(frozen=True)
-class Trial:
+class TrialResult:
     """``attempt``: the newest with timed steps. ``curve``: of the study's metric. ``logs``: by generation and rank.
 
     While the trial runs, only the first three are filled in."""
 
     job: Job
     attempt: Attempt | None = None
-    curve: Curve = ()
-    totals: Totals = field(default_factory=Totals)
-    events: Sequence[Event] = ()
+    curve: TrialCurve = ()
+    totals: LedgerTotals = field(default_factory=LedgerTotals)
+    events: Sequence[JobEvent] = ()
     incidents: Sequence[Incident] = ()
-    checkpoint: Checkpoint | None = None
+    checkpoint: TrackedCheckpoint | None = None
     logs: Mapping[tuple[int, int], str] = field(default_factory=dict)
     gpu_types: frozenset[str] = frozenset()
     logs_truncated: bool = False
@@ -131,7 +131,7 @@ class Trial:
 
 
 @dataclass(frozen=True)
-class Timing:
+class TrialTiming:
     """``step_s``: includes snapshots and evaluation. ``start_s``: from getting its nodes to the end of the first step, without preparing
     them. ``parts``: of a typical rank. ``communication``, ``data_wait``: shares of a step; None if KeepStep cannot measure them."""
 
@@ -146,11 +146,11 @@ class Timing:
         return self.start_s + max(0.0, steps - 1) * self.step_s + self.end_s
 
 
-class Unusable(Exception):
+class UnusableTrialError(Exception):
     """A trial cannot answer the question. The message says why."""
 
 
-class Needs(Exception):
+class TrialNeededError(Exception):
     """A study cannot go on until this trial has run."""
 
     def __init__(self, name: str, spec: JobSpec) -> None:
@@ -158,23 +158,23 @@ class Needs(Exception):
 
 
 @dataclass(frozen=True)
-class Trials:
+class StudyContext:
     """What a study works with. ``planned``: the specs of all trials that it may need, by name. ``spec`` is that of the study."""
 
     spec: JobSpec
     planned: Mapping[str, JobSpec]
-    ended: Mapping[str, Trial]
-    cluster: Cluster
+    ended: Mapping[str, TrialResult]
+    cluster: ClusterReliability
 
     @property
     def study(self) -> Study:
         assert self.spec.study is not None
         return self.spec.study
 
-    def run(self, name: str, **trial: Any) -> Trial:
+    def run(self, name: str, **trial: Any) -> TrialResult:
         """Return an ended trial. Raises Needs until then. ``trial``: changes to that section of its spec."""
         if name not in self.ended:
-            raise Needs(name, with_changes(self.planned[name], {"trial": trial}) if trial else self.planned[name])
+            raise TrialNeededError(name, with_changes(self.planned[name], {"trial": trial}) if trial else self.planned[name])
         return self.ended[name]
 
 
@@ -201,18 +201,18 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
     return with_changes(spec.model_copy(update=plain), changes)
 
 
-def timing(trial: Trial) -> Timing:
+def measure_timing(trial: TrialResult) -> TrialTiming:
     """Return the speed of a trial, also if its time ran out or it was stopped at the target. Raises Unusable."""
     job, times = trial.job, [rank.times for rank in trial.ranks if rank.times and rank.times.steps >= FEWEST_TIMED]
     was_stopped = job.reason == Reason.RUN_TIMEOUT or job.is_at_target
     if trial.failure and not (was_stopped and times):
-        raise Unusable(trial.failure)
+        raise UnusableTrialError(trial.failure)
     times = [one for one in times if one.communication is not None] or times  # in TensorFlow, only rank 0 measures it
     if not (steps := [step for step in map(mean_step, times) if step]):
-        raise Unusable(f"{job.name} ended at step {job.best_step}, too early to measure its speed. Let the script train longer.")
+        raise UnusableTrialError(f"{job.name} ended at step {job.best_step}, too early to measure its speed. Let the script train longer.")
     parts = MeanStep(*(median(getattr(step, name) for step in steps) for name in ("seconds", "data_wait", "communication", "checkpoint")))
     seconds, attempts = trial.totals.seconds, max(1, job.attempt)
-    return Timing(
+    return TrialTiming(
         step_s=median((one.seconds - one.compile) / one.steps for one in times),
         start_s=(seconds.get(Bucket.STARTUP, 0.0) + seconds.get(Bucket.FIRST_STEP, 0.0)) / attempts,
         end_s=0.0 if was_stopped else seconds.get(Bucket.ENDING, 0.0) / attempts,
@@ -222,7 +222,7 @@ def timing(trial: Trial) -> Timing:
     )
 
 
-class Spread(NamedTuple):
+class MedianRange(NamedTuple):
     """The median of repeated trials, and the lowest and highest."""
 
     value: float
@@ -230,14 +230,14 @@ class Spread(NamedTuple):
     high: float
 
     @classmethod
-    def of(cls, values: Sequence[float]) -> Spread:
+    def of(cls, values: Sequence[float]) -> MedianRange:
         return cls(median(values), min(values), max(values))
 
-    def times(self, factor: float) -> Spread:
-        return Spread(*(factor * each for each in self))
+    def times(self, factor: float) -> MedianRange:
+        return MedianRange(*(factor * each for each in self))
 
-    def plus(self, amount: float) -> Spread:
-        return Spread(*(amount + each for each in self))
+    def plus(self, amount: float) -> MedianRange:
+        return MedianRange(*(amount + each for each in self))
 
     def in_words(self, text: Callable[[float], str | None]) -> str:
         """Return "12 s (11 to 14)". The ends name their units only if one differs."""
@@ -257,7 +257,7 @@ def total_steps(spec: JobSpec, study: Study, first_step: int) -> int | None:
     return study.total_steps or max(0, (spec.success.steps or 0) - first_step) or None
 
 
-def flat(row: Mapping[str, Any]) -> dict[str, Any]:
+def flatten_row(row: Mapping[str, Any]) -> dict[str, Any]:
     """Return a row for JSON, in which each spread is three fields: NAME, NAME_low and NAME_high."""
-    ends = {f"{name}_{end}": getattr(one, end) for name, one in row.items() if isinstance(one, Spread) for end in ("low", "high")}
-    return {name: one.value if isinstance(one, Spread) else one for name, one in row.items()} | ends
+    ends = {f"{name}_{end}": getattr(one, end) for name, one in row.items() if isinstance(one, MedianRange) for end in ("low", "high")}
+    return {name: one.value if isinstance(one, MedianRange) else one for name, one in row.items()} | ends

@@ -36,7 +36,7 @@ THRESHOLDS = {
 
 
 @dataclass(frozen=True)
-class Bottleneck:
+class BottleneckVerdict:
     """``share``: the part of each step that it takes, from 0 to 1. ``rank`` and ``node`` (its name) are set for a slow rank."""
 
     kind: BottleneckKind
@@ -73,7 +73,7 @@ def mean_step(times: StepTimes | None) -> MeanStep | None:
     return MeanStep(*((part or 0.0) / times.steps for part in (seconds, times.data_wait, times.communication, times.checkpoint)))
 
 
-def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> Bottleneck:
+def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> BottleneckVerdict:
     """Return the verdict on the last minutes in which ``attempt`` trained."""
     ranks = [rank for rank in attempt.ranks if not rank.serves] if attempt else []
     times = [rank.recent_times for rank in ranks if rank.recent_times and rank.recent_times.steps >= ENOUGH_STEPS]
@@ -91,12 +91,12 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> Bottleneck:
     if found := [loss for loss in losses if (loss.share or 0.0) >= THRESHOLDS[loss.kind]]:
         return max(found, key=lambda loss: loss.share or 0.0)
     if any(one.data_wait is None for one in times):
-        return _missing("data", advice_for(spec).measure_data)
+        return _missing_signal_verdict("data", select_advice(spec).measure_data)
     if not sees_waits:
-        return _missing("communication", advice_for(spec).measure_communication)
+        return _missing_signal_verdict("communication", select_advice(spec).measure_communication)
     share = min(1.0, median(step.compute for step in steps) / seconds)
     message = f"Computing takes {format_percent(share)} of each step. Little time is lost to waiting."
-    return Bottleneck(BottleneckKind.COMPUTE, message, _advise_on_size(attempt, spec), share)
+    return BottleneckVerdict(BottleneckKind.COMPUTE, message, _advise_on_size(attempt, spec), share)
 
 
 def _advise_on_size(attempt: Attempt | None, spec: JobSpec) -> str:
@@ -109,29 +109,29 @@ def _advise_on_size(attempt: Attempt | None, spec: JobSpec) -> str:
     return "`keepstep study scaling` shows whether a larger job would pay off."
 
 
-def _data(share: float, spec: JobSpec) -> Bottleneck:
-    return _loss(BottleneckKind.DATA, "Waiting for data", share, advice_for(spec).faster_data)
+def _data(share: float, spec: JobSpec) -> BottleneckVerdict:
+    return _loss(BottleneckKind.DATA, "Waiting for data", share, select_advice(spec).faster_data)
 
 
-def _communication(share: float) -> Bottleneck:
+def _communication(share: float) -> BottleneckVerdict:
     advice = "Exchange gradients less often: use larger batches, or accumulate gradients under no_sync()."
     advice += " If batches differ in length, balance them first: ranks that take turns at being late look the same."
     return _loss(BottleneckKind.COMMUNICATION, "Communication between ranks", share, advice)
 
 
-def _checkpoint(share: float, spec: JobSpec) -> Bottleneck:
+def _checkpoint(share: float, spec: JobSpec) -> BottleneckVerdict:
     advice = "Save less often: check checkpoint.every_steps, checkpoint.every_seconds and the script's own saves."
     if spec.checkpoint.snapshot_every_steps != "auto":
         advice = "Set checkpoint.snapshot_every_steps to auto, which keeps snapshots near 1 %."
     return _loss(BottleneckKind.CHECKPOINT, "Saving the training state", share, advice)
 
 
-def _loss(kind: BottleneckKind, subject: str, share: float, advice: str) -> Bottleneck:
+def _loss(kind: BottleneckKind, subject: str, share: float, advice: str) -> BottleneckVerdict:
     share = min(1.0, share)
-    return Bottleneck(kind, f"{subject} takes {format_percent(share)} of each step.", advice, share)
+    return BottleneckVerdict(kind, f"{subject} takes {format_percent(share)} of each step.", advice, share)
 
 
-def _slow_rank(ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: float) -> Bottleneck:
+def _slow_rank(ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: float) -> BottleneckVerdict:
     rank, slow = max(zip(ranks, steps, strict=True), key=lambda pair: pair[1].own_work)
     others = [step for step in steps if step is not slow]
     usual = median_low(step.own_work for step in others)
@@ -145,21 +145,23 @@ def _slow_rank(ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: 
     advice = f"Unless your script gives this rank more work, check its node: `keepstep node get {node}`."
     if slow.data_wait - median_low(step.data_wait for step in others) > late / 2:
         advice = f"This rank waits longer for data. Check the disk and the free CPUs of node {node}."
-    return Bottleneck(BottleneckKind.SLOW_RANK, message, advice, share, rank.rank, node)
+    return BottleneckVerdict(BottleneckKind.SLOW_RANK, message, advice, share, rank.rank, node)
 
 
-def _too_few_steps(ranks: Sequence[RankReport]) -> Bottleneck:
+def _too_few_steps(ranks: Sequence[RankReport]) -> BottleneckVerdict:
     if not ranks:
-        return Bottleneck(BottleneckKind.UNKNOWN, "No rank has started, so there are no step times.", "")
+        return BottleneckVerdict(BottleneckKind.UNKNOWN, "No rank has started, so there are no step times.", "")
     if not any(rank.step or rank.recent_times for rank in ranks):
-        return Bottleneck(BottleneckKind.UNKNOWN, "The script has reported no steps.", "Make sure that it calls run.step() in each step.")
-    return Bottleneck(BottleneckKind.UNKNOWN, "Too few steps were measured.", "")
+        return BottleneckVerdict(
+            BottleneckKind.UNKNOWN, "The script has reported no steps.", "Make sure that it calls run.step() in each step."
+        )
+    return BottleneckVerdict(BottleneckKind.UNKNOWN, "Too few steps were measured.", "")
 
 
-def _missing(signal: str, advice: str) -> Bottleneck:
+def _missing_signal_verdict(signal: str, advice: str) -> BottleneckVerdict:
     message = f"KeepStep cannot see how long this script waits for {signal}. Nothing else stands out."
-    return Bottleneck(BottleneckKind.UNKNOWN, message, advice)
+    return BottleneckVerdict(BottleneckKind.UNKNOWN, message, advice)
 
 
-def advice_for(spec: JobSpec) -> BottleneckAdvice:
+def select_advice(spec: JobSpec) -> BottleneckAdvice:
     return FRAMEWORKS[spec.framework].advice

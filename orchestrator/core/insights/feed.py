@@ -12,7 +12,7 @@ from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.records import NodeReason
 
 
-class Topic(StrEnum):
+class FeedTopic(StrEnum):
     ENDS = "ends"
     FAILURES = "failures"
     PREEMPTIONS = "preemptions"
@@ -20,62 +20,71 @@ class Topic(StrEnum):
     NODES = "nodes"  # its reasons are those of node events; all others are those of job events
 
 
-class Tone(StrEnum):
+class FeedTone(StrEnum):
     GOOD = "good"
     NEUTRAL = "neutral"
     WARNING = "warning"
     BAD = "bad"
 
 
-class Notable(NamedTuple):
-    topic: Topic
-    tone: Tone
+class NotableReason(NamedTuple):
+    topic: FeedTopic
+    tone: FeedTone
     title: str
 
 
 _FAILED = (
-    Reason.USER_ERROR, Reason.INCOMPLETE, Reason.NO_PROGRESS, Reason.BUDGET_SPENT, Reason.NO_VALID_CHECKPOINT, Reason.UNSUITED_CHECKPOINT,
-    Reason.STORAGE_REFUSED, Reason.RUN_TIMEOUT, Reason.CANNOT_START, Reason.MEMBERS_FAILED, Reason.INCONCLUSIVE,
-)  # fmt: skip
+    Reason.USER_ERROR,
+    Reason.INCOMPLETE,
+    Reason.NO_PROGRESS,
+    Reason.BUDGET_SPENT,
+    Reason.NO_VALID_CHECKPOINT,
+    Reason.UNSUITED_CHECKPOINT,
+    Reason.STORAGE_REFUSED,
+    Reason.RUN_TIMEOUT,
+    Reason.CANNOT_START,
+    Reason.MEMBERS_FAILED,
+    Reason.INCONCLUSIVE,
+)
 # By reason. A row here puts an event into the feed and its filter, and a warning also into the summary.
-NOTABLE: dict[str, Notable] = {
-    Reason.COMPLETED: Notable(Topic.ENDS, Tone.GOOD, "Succeeded"),
-    Reason.CANCELLED: Notable(Topic.ENDS, Tone.NEUTRAL, "Cancelled"),
-    Reason.PARENT_ENDED: Notable(Topic.ENDS, Tone.NEUTRAL, "Cancelled"),
-    **dict.fromkeys(_FAILED, Notable(Topic.ENDS, Tone.BAD, "Failed")),
-    Reason.NON_FINITE: Notable(Topic.ENDS, Tone.BAD, "NaN or infinite"),  # also reported by a job that goes on
-    EventReason.FAILURE: Notable(Topic.FAILURES, Tone.WARNING, "Interrupted"),
-    EventReason.RECOVERED: Notable(Topic.FAILURES, Tone.GOOD, "Recovered"),
-    Reason.GROUP_LOST: Notable(Topic.FAILURES, Tone.WARNING, "Attempt lost"),
-    Reason.UNREACHABLE: Notable(Topic.FAILURES, Tone.WARNING, "Unreachable"),
-    Reason.PREEMPTED: Notable(Topic.PREEMPTIONS, Tone.NEUTRAL, "Preempted"),
-    **dict.fromkeys(WARNINGS, Notable(Topic.WARNINGS, Tone.WARNING, "Warning")),
-    EventReason.SAVING_OVERDUE: Notable(Topic.WARNINGS, Tone.BAD, "Saving overdue"),
-    EventReason.SAVING_RESUMED: Notable(Topic.FAILURES, Tone.GOOD, "Saves again"),
-    EventReason.DIVERGED: Notable(Topic.WARNINGS, Tone.BAD, "Diverged"),
-    EventReason.REPLICAS_DIFFER: Notable(Topic.WARNINGS, Tone.BAD, "Replicas differ"),
-    EventReason.SLOWDOWN: Notable(Topic.WARNINGS, Tone.WARNING, "Slowdown"),
-    EventReason.LONG_PAUSE: Notable(Topic.WARNINGS, Tone.WARNING, "Long pause"),
-    EventReason.CHECKPOINT_FAILED: Notable(Topic.WARNINGS, Tone.WARNING, "Save failed"),
-    EventReason.CHECKPOINT_UNVERIFIED: Notable(Topic.WARNINGS, Tone.WARNING, "Restore test failed"),
-    EventReason.STATE_UNUSABLE: Notable(Topic.WARNINGS, Tone.WARNING, "State unusable"),
-    EventReason.COST_WARNING: Notable(Topic.WARNINGS, Tone.WARNING, "Cost warning"),
-    Reason.COST_LIMIT_REACHED: Notable(Topic.WARNINGS, Tone.BAD, "Cost limit reached"),
-    Reason.SECRETS_LOCKED: Notable(Topic.WARNINGS, Tone.WARNING, "Secrets locked"),
-    NodeReason.CONDITION_BEGAN: Notable(Topic.NODES, Tone.WARNING, "Node problem"),
-    NodeReason.LOST: Notable(Topic.NODES, Tone.BAD, "Node lost"),
-    NodeReason.CORDONED: Notable(Topic.NODES, Tone.WARNING, "Cordoned"),
-    NodeReason.DRAINING: Notable(Topic.NODES, Tone.WARNING, "Draining"),
-    NodeReason.UNCORDONED: Notable(Topic.NODES, Tone.GOOD, "Uncordoned"),
-    NodeReason.BREAKER_TRIPPED: Notable(Topic.NODES, Tone.BAD, "Breaker tripped"),
-    NodeReason.NO_NODE_LEFT: Notable(Topic.NODES, Tone.BAD, "No node left"),
+NOTABLE: dict[str, NotableReason] = {
+    Reason.COMPLETED: NotableReason(FeedTopic.ENDS, FeedTone.GOOD, "Succeeded"),
+    Reason.CANCELLED: NotableReason(FeedTopic.ENDS, FeedTone.NEUTRAL, "Cancelled"),
+    Reason.PARENT_ENDED: NotableReason(FeedTopic.ENDS, FeedTone.NEUTRAL, "Cancelled"),
+    **dict.fromkeys(_FAILED, NotableReason(FeedTopic.ENDS, FeedTone.BAD, "Failed")),
+    Reason.NON_FINITE: NotableReason(FeedTopic.ENDS, FeedTone.BAD, "NaN or infinite"),  # also reported by a job that goes on
+    EventReason.FAILURE: NotableReason(FeedTopic.FAILURES, FeedTone.WARNING, "Interrupted"),
+    EventReason.RECOVERED: NotableReason(FeedTopic.FAILURES, FeedTone.GOOD, "Recovered"),
+    Reason.GROUP_LOST: NotableReason(FeedTopic.FAILURES, FeedTone.WARNING, "Attempt lost"),
+    Reason.UNREACHABLE: NotableReason(FeedTopic.FAILURES, FeedTone.WARNING, "Unreachable"),
+    Reason.PREEMPTED: NotableReason(FeedTopic.PREEMPTIONS, FeedTone.NEUTRAL, "Preempted"),
+    **dict.fromkeys(WARNINGS, NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Warning")),
+    EventReason.SAVING_OVERDUE: NotableReason(FeedTopic.WARNINGS, FeedTone.BAD, "Saving overdue"),
+    EventReason.SAVING_RESUMED: NotableReason(FeedTopic.FAILURES, FeedTone.GOOD, "Saves again"),
+    EventReason.DIVERGED: NotableReason(FeedTopic.WARNINGS, FeedTone.BAD, "Diverged"),
+    EventReason.REPLICAS_DIFFER: NotableReason(FeedTopic.WARNINGS, FeedTone.BAD, "Replicas differ"),
+    EventReason.SLOWDOWN: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Slowdown"),
+    EventReason.LONG_PAUSE: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Long pause"),
+    EventReason.CHECKPOINT_FAILED: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Save failed"),
+    EventReason.CHECKPOINT_UNVERIFIED: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Restore test failed"),
+    EventReason.STATE_UNUSABLE: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "State unusable"),
+    EventReason.COST_WARNING: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Cost warning"),
+    Reason.COST_LIMIT_REACHED: NotableReason(FeedTopic.WARNINGS, FeedTone.BAD, "Cost limit reached"),
+    Reason.SECRETS_LOCKED: NotableReason(FeedTopic.WARNINGS, FeedTone.WARNING, "Secrets locked"),
+    NodeReason.CONDITION_BEGAN: NotableReason(FeedTopic.NODES, FeedTone.WARNING, "Node problem"),
+    NodeReason.LOST: NotableReason(FeedTopic.NODES, FeedTone.BAD, "Node lost"),
+    NodeReason.CORDONED: NotableReason(FeedTopic.NODES, FeedTone.WARNING, "Cordoned"),
+    NodeReason.DRAINING: NotableReason(FeedTopic.NODES, FeedTone.WARNING, "Draining"),
+    NodeReason.UNCORDONED: NotableReason(FeedTopic.NODES, FeedTone.GOOD, "Uncordoned"),
+    NodeReason.BREAKER_TRIPPED: NotableReason(FeedTopic.NODES, FeedTone.BAD, "Breaker tripped"),
+    NodeReason.NO_NODE_LEFT: NotableReason(FeedTopic.NODES, FeedTone.BAD, "No node left"),
 }
 ENDED_BY: dict[str, str] = {
     EventReason.SAVING_OVERDUE: EventReason.SAVING_RESUMED,
     EventReason.CHECKPOINT_FAILED: EventReason.CHECKPOINT_COMMITTED,
     **dict.fromkeys((EventReason.FAILURE, Reason.GROUP_LOST, Reason.UNREACHABLE), EventReason.RECOVERED),
 }
-TROUBLE = [str(reason) for reason, notable in NOTABLE.items() if notable.tone in (Tone.WARNING, Tone.BAD)]
+TROUBLE = [str(reason) for reason, notable in NOTABLE.items() if notable.tone in (FeedTone.WARNING, FeedTone.BAD)]
 OVERVIEW_ROWS = 15
 
 
@@ -100,7 +109,7 @@ class FeedItem:
 
 
 @dataclass(frozen=True)
-class Summary:
+class FeedCounts:
     """``ended``: jobs by final state. ``events``: notable events of jobs by reason. ``nodes``: how many had trouble or were taken out."""
 
     ended: dict[str, int]
@@ -111,7 +120,7 @@ class Summary:
         return sum(count for reason, count in self.events.items() if NOTABLE[reason].topic == topic)
 
 
-def reasons(*topics: Topic) -> list[str]:
+def list_topic_reasons(*topics: FeedTopic) -> list[str]:
     return [str(reason) for reason, notable in NOTABLE.items() if notable.topic in topics]
 
 
@@ -120,13 +129,13 @@ def rank_overview(newest: Sequence[FeedItem]) -> list[FeedItem]:
     times = {(item.job_id, item.reason): item.at for item in newest}
 
     def is_over(item: FeedItem) -> bool:
-        trains_again = NOTABLE[item.reason].topic is Topic.FAILURES and item.state in (JobState.RUNNING, JobState.SUCCEEDED)
+        trains_again = NOTABLE[item.reason].topic is FeedTopic.FAILURES and item.state in (JobState.RUNNING, JobState.SUCCEEDED)
         has_ended = times.get((item.job_id, ENDED_BY.get(item.reason, "")), 0.0) > item.at
         return item.is_over or has_ended or (trains_again and item.reason != Reason.UNREACHABLE)  # an unreachable job keeps its state
 
     def order(item: FeedItem) -> tuple[float, ...]:
         is_final = item.state is not None and item.state.final
-        return item.is_over, item.job_id is None, NOTABLE[item.reason].tone is not Tone.BAD, is_final, -item.at
+        return item.is_over, item.job_id is None, NOTABLE[item.reason].tone is not FeedTone.BAD, is_final, -item.at
 
     items = [replace(item, is_over=is_over(item)) for item in newest if item.reason in TROUBLE]
     return sorted(items, key=order)[:OVERVIEW_ROWS]

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from keepstep.reasons import EventReason
 from orchestrator.core.insights.bottleneck import USE_ALL_GPUS
-from orchestrator.core.model.entities import Attempt, Event, IdleGpus, Node, World
-from orchestrator.core.model.resources import counted
+from orchestrator.core.model.entities import Attempt, ClusterView, IdleGpus, JobEvent, Node
+from orchestrator.core.model.resources import format_quantity
 from orchestrator.core.model.states import AttemptState, JobState
 from workers.contract.health import GpuUsage, Usage
 
@@ -48,7 +48,7 @@ class GpuSample:
     memory: PercentRange | None
 
 
-def assign_jobs(usage: Mapping[str, Usage], world: World) -> dict[str, Usage]:
+def assign_jobs(usage: Mapping[str, Usage], world: ClusterView) -> dict[str, Usage]:
     """Return ``usage``, which is by node id, with the job of each GPU on which ranks run."""
     nodes = {node.id: node for node in world.nodes or ()}
     owners: dict[tuple[str, int], str] = {}
@@ -75,7 +75,7 @@ def _select_gpus(seen: Sequence[GpuUsage], node: Node, count: int, names: Sequen
     return [gpu for gpu in seen if str(gpu.index) in numbers or (gpu.uuid or "").startswith(uuids)][:count]
 
 
-def track_unused(since: Mapping[HeldGpu, float], usage: Mapping[str, Usage], world: World, now: float) -> dict[HeldGpu, float]:
+def track_unused_gpus(since: Mapping[HeldGpu, float], usage: Mapping[str, Usage], world: ClusterView, now: float) -> dict[HeldGpu, float]:
     """Return since when each unused GPU of a running job has been unused. ``since``: the last result. ``usage``: from ``assign_jobs``."""
     running = {job.id for job in world.jobs if job.state is JobState.RUNNING}
     unused = (
@@ -87,7 +87,7 @@ def track_unused(since: Mapping[HeldGpu, float], usage: Mapping[str, Usage], wor
     return {gpu: since.get(gpu, now) for gpu in unused}
 
 
-def find_idle(since: Mapping[HeldGpu, float], now: float) -> dict[str, IdleGpus]:
+def find_idle_gpus(since: Mapping[HeldGpu, float], now: float) -> dict[str, IdleGpus]:
     """Return the GPUs that have been unused for ``IDLE_AFTER_S``, by job id."""
     idle: dict[str, IdleGpus] = {}
     for gpu, at in since.items():
@@ -96,13 +96,13 @@ def find_idle(since: Mapping[HeldGpu, float], now: float) -> dict[str, IdleGpus]
     return idle
 
 
-def warn_of_idle_gpus(attempt: Attempt, idle: IdleGpus, now: float) -> Event:
+def warn_of_idle_gpus(attempt: Attempt, idle: IdleGpus, now: float) -> JobEvent:
     names = [f"GPU {number} of {place.label}" for place in attempt.nodes for number in idle.get(place.node_id, ())]
     listed = ", ".join(names[:NAMED_GPUS])
     if len(names) > NAMED_GPUS:
         listed += " and others"
-    text = f"the job paid for {counted(len(names), 'GPU')} that did no work for {IDLE_AFTER_S / 60:g} min: {listed}. {USE_ALL_GPUS}"
-    return Event(attempt.job_id, now, str(EventReason.GPU_IDLE), text.removesuffix("."), attempt=attempt.number)
+    text = f"the job paid for {format_quantity(len(names), 'GPU')} that did no work for {IDLE_AFTER_S / 60:g} min: {listed}. {USE_ALL_GPUS}"
+    return JobEvent(attempt.job_id, now, str(EventReason.GPU_IDLE), text.removesuffix("."), attempt=attempt.number)
 
 
 def summarize_gpus(gpus: Sequence[GpuUsage], at: float) -> GpuSample:

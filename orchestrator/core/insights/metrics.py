@@ -15,7 +15,7 @@ WAIT_S = (1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3600.0, 14400.0, 86400.0, 604800.0
 
 
 @dataclass(frozen=True)
-class Spread:
+class DurationHistogram:
     """A histogram in seconds. ``within``: number of values up to each of ``bounds``; ``count`` and ``total`` cover all values."""
 
     bounds: tuple[float, ...]
@@ -31,9 +31,9 @@ class JobMetrics:
 
     jobs: dict[JobState, int]
     unreachable: int
-    queue_wait: Spread
-    start: Spread
-    recovery: dict[str, Spread] = field(default_factory=dict)
+    queue_wait: DurationHistogram
+    start: DurationHistogram
+    recovery: dict[str, DurationHistogram] = field(default_factory=dict)
     lost_steps: dict[str, int] = field(default_factory=dict)
     failures: dict[tuple[str, str], int] = field(default_factory=dict)
     checkpoints: int = 0

@@ -10,7 +10,7 @@ from itertools import islice
 
 from orchestrator.core.model.entities import Job
 from workers.contract.messages import FailureClass, GroupReport, Incident, Outcome
-from workers.policy.model.causes import Cause
+from workers.policy.model.causes import FailureCause
 
 # Errors of Python, C libraries and shells about a missing file. The path is on the same line.
 _MISSING = re.compile(r"^.*(?:No such file or directory|FileNotFoundError|No module named).*$", re.MULTILINE)
@@ -21,11 +21,11 @@ MAX_PATHS = 100  # of one incident, from its last line back; the reconciler chec
 REMEDY = "to upload it, remove that rule, or add a .keepstepignore, which replaces .gitignore; keep large data in shared storage"
 
 
-def explained(report: GroupReport, job: Job) -> GroupReport:
+def explain_missing_files(report: GroupReport, job: Job) -> GroupReport:
     """Return the report with the remedy added to each incident that a missing file or package caused, and to the final message."""
     if not report.incidents:
         return report
-    whys = [_why(incident, job) for incident in report.incidents]
+    whys = [_explain_incident(incident, job) for incident in report.incidents]
     incidents = tuple(
         replace(i, hint="; ".join(filter(None, (i.hint, why)))) if why else i for i, why in zip(report.incidents, whys, strict=True)
     )
@@ -33,12 +33,12 @@ def explained(report: GroupReport, job: Job) -> GroupReport:
     return replace(report, incidents=incidents, message=f"{report.message}; {whys[-1]}" if ends else report.message)
 
 
-def _why(incident: Incident, job: Job) -> str | None:
+def _explain_incident(incident: Incident, job: Job) -> str | None:
     lines = reversed(_MISSING.findall(incident.excerpt))
     paths = (path for line in lines for path in _paths(line, job.id))
     for path, rule in _match_rules(islice(paths, MAX_PATHS), job.spec.left_out):
         return f"{path} was not uploaded: {rule}; {REMEDY}"
-    if incident.cause == Cause.CANNOT_PREPARE:  # a package's build lacks the module, not the script
+    if incident.cause == FailureCause.CANNOT_PREPARE:  # a package's build lacks the module, not the script
         return None
     if incident.kind is FailureClass.USER and (module := _MODULE.search(incident.evidence)):
         more = "" if job.spec.runtime else ", with `inherit: true` to keep the node's packages"

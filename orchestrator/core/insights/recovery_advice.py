@@ -9,7 +9,7 @@ NOTABLE_S, NOTABLE_SHARE = 3.0, 0.25  # a phase must reach both
 LOAD_LESS = "To shorten that, import only what training needs, and keep downloads and prepared data in files that the next start reuses"
 
 
-def recovery_advice(incident: Incident) -> str:
+def advise_on_recovery(incident: Incident) -> str:
     """Return whole sentences, or an empty string if there is nothing to gain."""
     seconds = {name: ms / 1000 for name, ms in incident.phases_ms.items()}
     total = sum(seconds.values())

@@ -4,37 +4,37 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from keepstep.common.formatting.failure_cost import steps_text
+from keepstep.common.formatting.failure_cost import format_steps
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.report import Source
 from orchestrator.core.model.claims import CopyObstacle, CopySite
-from orchestrator.core.model.entities import Job, trains
+from orchestrator.core.model.entities import Job, is_training
 
 
 @dataclass(frozen=True)
-class Loss:
+class WorkAtRisk:
     """Finished steps that would be repeated, about how long they took, and where the state would come from."""
 
     steps: int
     seconds: float | None
     source: Source
-    shares_machine: bool = False  # see ``Behind``
+    shares_machine: bool = False  # see ``SnapshotLag``
 
 
-def at_risk(job: Job) -> tuple[Loss, Loss] | None:
+def estimate_work_at_risk(job: Job) -> tuple[WorkAtRisk, WorkAtRisk] | None:
     """Return the loss for (a rank, a node). None unless the job trains, and KeepStep knows from where it would resume."""
     report = job.protection.report
     if report is not None and report.level is not ProtectionLevel.SNAPSHOTS:
         whole = _whole_loss(job) if report.level is ProtectionLevel.NONE else None
         return (whole, whole) if whole else None
-    if not trains(job) or not job.step or job.pace.counted_step is not None or (behind := job.pace.behind) is None:
+    if not is_training(job) or not job.step or job.pace.counted_step is not None or (behind := job.pace.behind) is None:
         return None
     speed, unsaved = job.pace.steps_per_second, max(0, job.step - (job.stored_step or 0))
 
-    def loss(steps: int | None, source: Source) -> Loss:
+    def loss(steps: int | None, source: Source) -> WorkAtRisk:
         if steps is None or (job.stored_step and steps > unsaved):
             steps, source = unsaved, Source.STORAGE if job.stored_step else Source.NONE
-        return Loss(steps, steps / speed if speed else None, source)
+        return WorkAtRisk(steps, steps / speed if speed else None, source)
 
     lacks_copy = job.copy_site is not None and not job.has_copy
     of_node = loss(None if behind.shares_machine or lacks_copy else behind.on_peers, Source.PEER)
@@ -44,13 +44,13 @@ def at_risk(job: Job) -> tuple[Loss, Loss] | None:
 def find_copy_holder(job: Job) -> str | None:
     """Return the name of the node that has a copy of a training job's snapshot."""
     site = job.copy_site
-    return site.holder.label if site and site.holder and job.has_copy and trains(job) else None
+    return site.holder.label if site and site.holder and job.has_copy and is_training(job) else None
 
 
 def describe_copy(job: Job) -> str | None:
     """Return where a job that trains on one node has its copy, or why it has none and what to do. Without the last period."""
     report, site = job.protection.report, job.copy_site
-    if job.spec.trial or at_risk(job) is None or (report is not None and report.level is not ProtectionLevel.SNAPSHOTS):
+    if job.spec.trial or estimate_work_at_risk(job) is None or (report is not None and report.level is not ProtectionLevel.SNAPSHOTS):
         return None
     if site is None:
         not_yet = "none yet. A job asks for one after 20 s of training with snapshots, and again on a new node"
@@ -91,13 +91,13 @@ def _describe_lost_steps(job: Job, report: ProtectionReport) -> str:
     if report.level is ProtectionLevel.OWN_CHECKPOINTS:
         return "A failure repeats the steps since the script's newest checkpoint"
     loss = _whole_loss(job)
-    so_far = f" and repeats {steps_text(loss.steps, loss.seconds)}" if loss else ""
+    so_far = f" and repeats {format_steps(loss.steps, loss.seconds)}" if loss else ""
     return f"After a failure, the training starts over{so_far}, unless the script resumes by itself"
 
 
-def _whole_loss(job: Job) -> Loss | None:
+def _whole_loss(job: Job) -> WorkAtRisk | None:
     is_of_earlier_stage = job.protection.has_stepped_down and job.best_step is not None
-    if not trains(job) or not job.step or is_of_earlier_stage:
+    if not is_training(job) or not job.step or is_of_earlier_stage:
         return None
     steps, speed = max(0, job.step - job.protection.starts.first_step), job.pace.steps_per_second
-    return Loss(steps, steps / speed if speed else None, Source.NONE)
+    return WorkAtRisk(steps, steps / speed if speed else None, Source.NONE)

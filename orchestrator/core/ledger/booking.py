@@ -12,15 +12,27 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from keepstep.reasons import EventReason
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.insights.gpu_use import IDLE_AFTER_S, warn_of_idle_gpus
-from orchestrator.core.ledger.idle_gpus import Labels
+from orchestrator.core.ledger.idle_gpus import LabelPairs
 from orchestrator.core.lifecycle.inactive_jobs import waiting_since
 from orchestrator.core.lifecycle.lost_attempts import ON_PURPOSE
 from orchestrator.core.lifecycle.report_validation import CLOCK_SKEW_S
 from orchestrator.core.lifecycle.unsaved_work import with_lost_work
-from orchestrator.core.model.entities import Attempt, Event, GroupView, IdleGpus, Job, Node, Presence
-from orchestrator.core.model.periods import HOUR, TINY_S, Meter, Period, Share, Waits, added, fill, split_work, stretch, without
+from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, IdleGpus, Job, JobEvent, Node
+from orchestrator.core.model.periods import (
+    HOUR,
+    TINY_S,
+    AttemptMeter,
+    HardwareShare,
+    LedgerPeriod,
+    WaitTimes,
+    add_buckets,
+    fill_periods,
+    split_work,
+    stretch_periods,
+    subtract_buckets,
+)
 from orchestrator.core.model.states import AttemptState, JobState
 from workers.contract.messages import NodeReport, Outcome
 from workers.contract.timesheet import TIMED_BUCKETS, Bucket, Timesheet
@@ -35,8 +47,8 @@ LARGEST = 2**53  # number in such a timesheet
 HOLDING = (AttemptState.PLANNED, AttemptState.ACTIVE, AttemptState.ENDING)
 
 
-def book(
-    step: JobStep,
+def book_time(
+    step: JobUpdate,
     job: Job,
     before: Attempt | None,
     view: GroupView | None,
@@ -44,7 +56,7 @@ def book(
     now: float,
     at_once: bool,
     idle: IdleGpus,
-) -> JobStep:
+) -> JobUpdate:
     """Return ``step`` with its bookings. ``job``, ``before``: job and attempt before the decision. ``nodes``: by id.
 
     ``at_once``: postpone nothing. ``idle``: the GPUs that the job leaves idle now."""
@@ -55,8 +67,8 @@ def book(
     if attempt is None:
         return step
     if before is None or before.number != attempt.number:
-        first = Period(0, attempt.created_at, _shares(attempt, Meter(now, ()), nodes, ()))
-        return replace(step, attempt=replace(attempt, meter=Meter(now, (first,))))
+        first = LedgerPeriod(0, attempt.created_at, _shares(attempt, AttemptMeter(now, ()), nodes, ()))
+        return replace(step, attempt=replace(attempt, meter=AttemptMeter(now, (first,))))
     meter = before.meter
     if meter is None or view is None or before.state not in HOLDING or not (at_once or step.changed or abs(now - meter.read_at) >= EVERY_S):
         return step
@@ -70,7 +82,7 @@ def book(
         step = replace(step, events=(*step.events, warn_of_idle_gpus(before, idle, now)))
     if meter.was_overruled and before.meter and not before.meter.was_overruled:
         text = f"the times that attempt {attempt.number} reports contradict the server's clock, so it pays for the time that the server saw"
-        step = replace(step, events=(*step.events, Event(job.id, now, str(EventReason.RECORD_INCOMPLETE), text, attempt=attempt.number)))
+        step = replace(step, events=(*step.events, JobEvent(job.id, now, str(EventReason.RECORD_INCOMPLETE), text, attempt=attempt.number)))
     routine = not step.events and attempt.state is before.state and same_nodes
     if routine and not at_once and abs(attempt.created_at + meter.held_s - meter.open[-1].end) < POST_S:
         return replace(step, attempt=replace(attempt, meter=meter), changed=True)
@@ -81,7 +93,7 @@ def book(
     return replace(step, attempt=attempt, periods=periods, run_ended=run_ended, changed=True)
 
 
-def book_late(attempt: Attempt, sheet: Timesheet, ended_by: float) -> tuple[Attempt, tuple[Period, ...]]:
+def book_late_timesheet(attempt: Attempt, sheet: Timesheet, ended_by: float) -> tuple[Attempt, tuple[LedgerPeriod, ...]]:
     """Correct an attempt that seemed lost, but had ended and left ``sheet`` in storage. Return it and its changed periods.
 
     The job can forge that file. So a sheet is ignored if it takes back settled or watched time, or runs past ``ended_by``."""
@@ -95,7 +107,7 @@ def book_late(attempt: Attempt, sheet: Timesheet, ended_by: float) -> tuple[Atte
     return _post(attempt, corrected, meter.open[-1].shares)
 
 
-def waits_until(job: Job, attempt: Attempt | None, now: float) -> Waits:
+def waits_until(job: Job, attempt: Attempt | None, now: float) -> WaitTimes:
     """Return the job's waits, including the current one. ``attempt``: its newest."""
     if job.state is JobState.PENDING and not job.chain.awaits:
         return replace(job.waits, queued_s=job.waits.queued_s + max(0.0, now - waiting_since(job, attempt)))
@@ -112,7 +124,7 @@ def unposted_s(attempt: Attempt, now: float) -> float:
     return max(0.0, attempt.created_at + meter.held_s - meter.open[-1].end) + min(max(0.0, now - meter.read_at), EVERY_S + POST_S)
 
 
-def _node_roles(attempt: Attempt, view: GroupView, meter: Meter) -> tuple[tuple[int, ...], dict[int, Bucket]]:
+def _node_roles(attempt: Attempt, view: GroupView, meter: AttemptMeter) -> tuple[tuple[int, ...], dict[int, Bucket]]:
     """Return the meter's new ``gone`` and ``extra``. The attempt holds nodes that are gone until they are replaced and cleaned up."""
     report = view.report
     if report is None or report.nodes is None or report.version < attempt.report_version:
@@ -137,10 +149,12 @@ def classify_extra_nodes(indexes: set[int], report: NodeReport) -> dict[int, Buc
     return buckets
 
 
-def _shares(attempt: Attempt, meter: Meter, nodes: Mapping[str, Node], earlier: tuple[Share, ...]) -> tuple[Share, ...]:
+def _shares(
+    attempt: Attempt, meter: AttemptMeter, nodes: Mapping[str, Node], earlier: tuple[HardwareShare, ...]
+) -> tuple[HardwareShare, ...]:
     """Sum up the nodes that are not gone by labels and bucket. One that Ray does not list now counts as the most common kind."""
     usual = max(earlier, key=lambda share: share.cpus).labels if earlier else ()
-    kinds: dict[tuple[Labels, Bucket | None], list[str]] = {}
+    kinds: dict[tuple[LabelPairs, Bucket | None], list[str]] = {}
     for place in attempt.nodes:
         if place.index not in meter.gone:
             labels = tuple(sorted(nodes[place.node_id].labels.items())) if place.node_id in nodes else usual
@@ -148,16 +162,16 @@ def _shares(attempt: Attempt, meter: Meter, nodes: Mapping[str, Node], earlier: 
     shares = []
     for kind, ids in kinds.items():
         idle_gpus = sum(meter.idle_gpus.get(node_id, 0) for node_id in ids)
-        shares.append(Share(len(ids) * attempt.gpus_per_node, len(ids) * attempt.cpus_per_node, *kind, idle_gpus))
+        shares.append(HardwareShare(len(ids) * attempt.gpus_per_node, len(ids) * attempt.cpus_per_node, *kind, idle_gpus))
     return tuple(sorted(shares, key=lambda share: (share.labels, share.booked_as or "")))
 
 
-def _read(meter: Meter, attempt: Attempt, view: GroupView, now: float) -> Meter:
+def _read(meter: AttemptMeter, attempt: Attempt, view: GroupView, now: float) -> AttemptMeter:
     """Advance the meter to ``now``."""
     gone_s = view.absence.for_s if view.absence is not None and attempt.state is not AttemptState.PLANNED else 0.0
     watched_s = view.watched_s - meter.watched_s if view.watched_s >= meter.watched_s else view.watched_s  # else it began again
     new_s = max(0.0, min(now - meter.read_at, watched_s) - gone_s)
-    exists = view.presence in (Presence.PRESENT, Presence.SILENT)
+    exists = view.presence in (GroupPresence.PRESENT, GroupPresence.SILENT)
     observed_s = meter.observed_s + new_s if exists else meter.observed_s
     meter = replace(meter, read_at=now, unreported_s=meter.unreported_s + new_s, watched_s=view.watched_s, observed_s=observed_s)
     report = view.report
@@ -176,34 +190,34 @@ def _is_billable(sheet: Timesheet) -> bool:
     return all(bucket in TIMED_BUCKETS for bucket in (*sheet.settled, sheet.pending))
 
 
-def _falls_short(meter: Meter) -> bool:
+def _falls_short(meter: AttemptMeter) -> bool:
     return meter.held_s < meter.observed_s * (1 - SHORTFALL_SHARE) - SHORTFALL_S
 
 
-def _adopt(meter: Meter, sheet: Timesheet, created_at: float) -> Meter:
+def _adopt(meter: AttemptMeter, sheet: Timesheet, created_at: float) -> AttemptMeter:
     """Replace the unreported time with what ``sheet`` says about it."""
     if (old := meter.sheet) is None:
         # The node's clock may be wrong, and the report may have been slow. In doubt, the job pays less.
         readings = (sheet.opened_at - created_at, meter.read_at - sheet.age_s - created_at)
         seconds = min((reading for reading in readings if reading >= 0), default=0.0)
         watched_s = max(0.0, meter.unreported_s - sheet.age_s)
-        meter = replace(meter, lead_in=added({_first_bucket(sheet): min(seconds, max(watched_s, UNWATCHED_START_S))}))
+        meter = replace(meter, lead_in=add_buckets({_first_bucket(sheet): min(seconds, max(watched_s, UNWATCHED_START_S))}))
     elif sheet.opened_at != old.opened_at:  # a new coordinator found no saved state
         watched_s, between_s = meter.unreported_s - sheet.age_s, sheet.opened_at - old.opened_at - old.age_s
         gap = {Bucket.RECOVERY: between_s if 0 <= between_s < watched_s else watched_s}  # the report may have been slow
         meter = replace(
-            meter, lead_in=added(meter.lead_in, old.settled, {old.pending: old.pending_s}, gap), steps=min(0, meter.steps - old.steps)
+            meter, lead_in=add_buckets(meter.lead_in, old.settled, {old.pending: old.pending_s}, gap), steps=min(0, meter.steps - old.steps)
         )
     return replace(meter, sheet=sheet, unreported_s=0.0)
 
 
 def _first_bucket(sheet: Timesheet) -> Bucket:
     """Return how the timesheet began. An attempt that follows a lost one has no start-up, only recovery."""
-    used = {*added(sheet.settled), sheet.pending}
+    used = {*add_buckets(sheet.settled), sheet.pending}
     return Bucket.RECOVERY if Bucket.RECOVERY in used and Bucket.STARTUP not in used else Bucket.STARTUP
 
 
-def _guesses(attempt: Attempt, meter: Meter) -> tuple[tuple[Bucket, float], ...]:
+def _guesses(attempt: Attempt, meter: AttemptMeter) -> tuple[tuple[Bucket, float], ...]:
     """Return (bucket, seconds) for the time that the coordinator has not settled: what it left pending, then what it never reported."""
     sheet = meter.sheet or Timesheet()
     if attempt.outcome is Outcome.LOST and attempt.reason not in ON_PURPOSE and sheet.pending is not Bucket.UNMEASURED:
@@ -211,26 +225,26 @@ def _guesses(attempt: Attempt, meter: Meter) -> tuple[tuple[Bucket, float], ...]
     return (sheet.pending, sheet.pending_s), (Bucket.UNMEASURED if meter.sheet else Bucket.STARTUP, meter.unreported_s)
 
 
-def _only_adds_idle_gpus(old: tuple[Share, ...], new: tuple[Share, ...]) -> bool:
+def _only_adds_idle_gpus(old: tuple[HardwareShare, ...], new: tuple[HardwareShare, ...]) -> bool:
     if sum(share.idle_gpus for share in new) <= sum(share.idle_gpus for share in old):
         return False
     return [replace(share, idle_gpus=0) for share in old] == [replace(share, idle_gpus=0) for share in new]
 
 
-def _post(attempt: Attempt, meter: Meter, shares: tuple[Share, ...]) -> tuple[Attempt, tuple[Period, ...]]:
+def _post(attempt: Attempt, meter: AttemptMeter, shares: tuple[HardwareShare, ...]) -> tuple[Attempt, tuple[LedgerPeriod, ...]]:
     """Return the attempt with ``meter``, and its changed periods. Those to delete have no length. ``shares``: what it holds from now on."""
     sheet = meter.sheet or Timesheet()
-    settled, steps = added(meter.lead_in, sheet.settled), max(meter.steps, sheet.steps)
+    settled, steps = add_buckets(meter.lead_in, sheet.settled), max(meter.steps, sheet.steps)
     settled_until = attempt.created_at + sum(settled.values())
-    periods = stretch(meter.open, attempt.created_at + meter.held_s, steps - meter.steps)
-    periods = fill(periods, without(settled, meter.closed), settled_until, _guesses(attempt, meter))
+    periods = stretch_periods(meter.open, attempt.created_at + meter.held_s, steps - meter.steps)
+    periods = fill_periods(periods, subtract_buckets(settled, meter.closed), settled_until, _guesses(attempt, meter))
     if _only_adds_idle_gpus(periods[-1].shares, shares):  # they were already idle while we measured
         periods[-1:] = split_work(periods[-1], IDLE_AFTER_S, shares)
-    dropped = [Period(period.number, period.start, ()) for period in meter.open[len(periods) :]]
+    dropped = [LedgerPeriod(period.number, period.start, ()) for period in meter.open[len(periods) :]]
     changed = (*(period for period in periods if period not in meter.open), *dropped)
     if shares != periods[-1].shares:
         periods.append(periods[-1].following(shares))
     final_until = settled_until + max(0.0, sheet.pending_s - GUESS_S) + TINY_S
     closing = [period.buckets for period in periods[:-1] if period.end <= final_until]
-    meter = replace(meter, open=tuple(periods[len(closing) :]), closed=added(meter.closed, *closing), steps=steps)
+    meter = replace(meter, open=tuple(periods[len(closing) :]), closed=add_buckets(meter.closed, *closing), steps=steps)
     return replace(attempt, meter=meter), changed

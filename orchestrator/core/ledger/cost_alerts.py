@@ -6,13 +6,15 @@ from collections.abc import Iterator
 
 from keepstep.common.formatting.units import format_duration, format_money
 from keepstep.reasons import EventReason, Reason
-from orchestrator.core.model.cost_limits import CostLimit, Spending
+from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.holds import raise_limit
+from orchestrator.core.model.holds import advise_raising_limit
 from orchestrator.core.model.projects import Project
 
 
-def alerts(owner: Job | Project, old: CostLimit, new: CostLimit, spending: Spending, currency: str | None) -> Iterator[tuple[str, str]]:
+def list_cost_alerts(
+    owner: Job | Project, old: CostLimit, new: CostLimit, spending: CurrentSpending, currency: str | None
+) -> Iterator[tuple[str, str]]:
     """Yield a reason and a message for each flag that is new, the warning first."""
     is_job = isinstance(owner, Job)
     who = f"{owner.kind.capitalize()} {owner.name}" if isinstance(owner, Job) else f"Project {owner.name}"
@@ -27,6 +29,6 @@ def alerts(owner: Job | Project, old: CostLimit, new: CostLimit, spending: Spend
         when = f"In about {format_duration(60 * round(minutes, 0))}" if minutes >= 1 else "At the limit"
         unsaved = isinstance(owner, Job) and owner.kind == "job" and owner.stored_step is None and owner.best_step is None
         risk = " KeepStep has no state of this script, so it may lose its work then." * unsaved
-        yield EventReason.COST_WARNING, f"{spent}. {when}, KeepStep suspends {stops}.{risk} To go on, {raise_limit(owner)}"
+        yield EventReason.COST_WARNING, f"{spent}. {when}, KeepStep suspends {stops}.{risk} To go on, {advise_raising_limit(owner)}"
     if new.reached and not old.reached:
-        yield Reason.COST_LIMIT_REACHED, f"{spent}, so KeepStep suspends {stops}. To go on, {raise_limit(owner)}"
+        yield Reason.COST_LIMIT_REACHED, f"{spent}, so KeepStep suspends {stops}. To go on, {advise_raising_limit(owner)}"

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 
 from keepstep.common.formatting.units import format_money
 from keepstep.reasons import Reason
-from orchestrator.core.model.cost_limits import CostLimit, Spending, round_limit_up
+from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending, round_limit_up
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.holds import raise_limit
+from orchestrator.core.model.holds import advise_raising_limit
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.model.projects import Project
 from orchestrator.core.placement.estimates import estimated_end, remaining_s
@@ -22,12 +22,12 @@ MARGIN = 1.1  # of a suggested limit over the estimate
 
 
 @dataclass(frozen=True)
-class Allowance:
+class CostAllowance:
     """A limit, and what its owner spends."""
 
     owner: Job | Project
     limit: CostLimit
-    spending: Spending
+    spending: CurrentSpending
 
     def lasts_s(self, now: float) -> float:
         """Return the seconds until the limit is reached; infinite if that never happens, or only after its month."""
@@ -42,7 +42,7 @@ class Allowance:
 
 
 @dataclass(frozen=True)
-class CostStop:
+class ProjectedCostStop:
     """A limit suspends the job before its end. ``after_s``: of further training. ``enough``: a max_cost that lets the job finish; None
     if the limit is shared."""
 
@@ -57,10 +57,10 @@ class CostForecast:
     """``cost``: of the whole job if no cost limit stops it; None if that is unknown."""
 
     cost: float | None = None
-    stop: CostStop | None = None
+    stop: ProjectedCostStop | None = None
 
 
-def forecast_cost(job: Job, spending: Spending, shared: Sequence[Allowance], currency: str, now: float) -> CostForecast:
+def forecast_cost(job: Job, spending: CurrentSpending, shared: Sequence[CostAllowance], currency: str, now: float) -> CostForecast:
     """Return the forecast of a job that trains, or that waits at a cost limit. ``spending``: its own. ``now``: Unix seconds."""
     goal_s = remaining_s(job)
     end = estimated_end(job, now)
@@ -69,7 +69,7 @@ def forecast_cost(job: Job, spending: Spending, shared: Sequence[Allowance], cur
     running_s = goal_s if end is None else max(0.0, end - now)
     needed = spending.spent + spending.hourly * running_s / HOUR
     cost = None if spending.missing else needed
-    own = [Allowance(job, job.cost_limit, spending)] if job.cost_limit else []
+    own = [CostAllowance(job, job.cost_limit, spending)] if job.cost_limit else []
     first = min([*own, *shared], key=lambda allowance: allowance.lasts_s(now), default=None)
     if first is None or first.lasts_s(now) >= running_s:
         return CostForecast(cost)
@@ -77,10 +77,10 @@ def forecast_cost(job: Job, spending: Spending, shared: Sequence[Allowance], cur
     done = job.step or 0
     step = done + int(((job.spec.success.steps or 0) - done) * after_s / goal_s)
     enough = round_limit_up(MARGIN * max(needed, first.limit.amount)) if first.owner is job else None
-    remedy = raise_limit(first.owner, f"{enough:.12g}") if enough else raise_limit(first.owner)
+    remedy = advise_raising_limit(first.owner, f"{enough:.12g}") if enough else advise_raising_limit(first.owner)
     needs = f"The job needs {'at least' if spending.missing else 'about'} {format_money(needed, currency)}"
     stops = f"{_name_limit(first.owner, job)} of {format_money(first.limit.amount, currency)} stops it near step {step:,}"
-    return CostForecast(cost, CostStop(after_s, step, enough, f"{needs}, but {stops}. To let it finish, {remedy}."))
+    return CostForecast(cost, ProjectedCostStop(after_s, step, enough, f"{needs}, but {stops}. To let it finish, {remedy}."))
 
 
 def estimate_stop_time(job: Job, forecast: CostForecast, now: float) -> float | None:

@@ -10,20 +10,20 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from orchestrator.core.ledger.prices import Rate
-from orchestrator.core.ledger.totals import FAILURES, Entry, Totals, total
-from orchestrator.core.model.periods import HOUR, overlap, scaled
+from orchestrator.core.ledger.prices import HourlyRate
+from orchestrator.core.ledger.totals import FAILURES, LedgerEntry, LedgerTotals, sum_entries
+from orchestrator.core.model.periods import HOUR, overlap_s, scale_buckets
 from workers.contract.messages import FollowUp, Incident
 from workers.contract.timesheet import Bucket
-from workers.policy.model.causes import Cause
+from workers.policy.model.causes import FailureCause
 
 WARM_UP_S = HOUR  # a replacement belongs to no incident that comes later than this
 
 
-def divide_failures(periods: Iterable[tuple[Entry, Rate]], incidents: Sequence[Incident]) -> list[Totals]:
+def divide_failures(periods: Iterable[tuple[LedgerEntry, HourlyRate]], incidents: Sequence[Incident]) -> list[LedgerTotals]:
     """Return the totals of each incident. ``periods``: single ones, from ``split_entry``. ``incidents``: all of the job, oldest first."""
     outages = _OutageTimeline(incidents)
-    parts: dict[tuple[int, int, int], list[tuple[Entry, Rate]]] = {incident.key: [] for incident in incidents}
+    parts: dict[tuple[int, int, int], list[tuple[LedgerEntry, HourlyRate]]] = {incident.key: [] for incident in incidents}
     for period, rate in periods:
         lost = {bucket: seconds for bucket, seconds in period.buckets.items() if bucket in FAILURES}
         if not lost or not outages.incidents:
@@ -31,9 +31,9 @@ def divide_failures(periods: Iterable[tuple[Entry, Rate]], incidents: Sequence[I
         weights = outages.weigh_replacement(period) if period.booked_as else outages.weigh_lost_time(period)
         whole = sum(weights.values())
         for index, weight in weights.items():
-            part = replace(period, buckets=scaled(lost, weight / whole), steps=0)
+            part = replace(period, buckets=scale_buckets(lost, weight / whole), steps=0)
             parts[outages.incidents[index].key].append((part, rate))
-    return [total(parts[incident.key]) for incident in incidents]
+    return [sum_entries(parts[incident.key]) for incident in incidents]
 
 
 def earliest_cost_at(incidents: Sequence[Incident], first: int) -> float | None:
@@ -46,7 +46,7 @@ def earliest_cost_at(incidents: Sequence[Incident], first: int) -> float | None:
 
 def _stops_training(incident: Incident) -> bool:
     """The other ranks train on while a dead serving rank restarts alone."""
-    return not incident.number or incident.cause == Cause.HANG
+    return not incident.number or incident.cause == FailureCause.HANG
 
 
 def _has_unsaved_steps(incident: Incident) -> bool:
@@ -62,7 +62,7 @@ class _OutageTimeline:
         following = [*self._starts, math.inf][1:]
         self._ends = [min(incident.recovered_at or at, at) for incident, at in zip(self.incidents, following, strict=True)]
 
-    def weigh_replacement(self, period: Entry) -> dict[int, float]:
+    def weigh_replacement(self, period: LedgerEntry) -> dict[int, float]:
         """A replacement warms up before or during the incident in which the job leaves the faulty node."""
         end = period.start + sum(period.buckets.values())
         for index in self._find_between(period.start, end + WARM_UP_S):
@@ -70,12 +70,12 @@ class _OutageTimeline:
                 return {index: 1.0}
         return dict.fromkeys(self._find_between(period.start, end), 1.0)  # the lost node came back
 
-    def weigh_lost_time(self, period: Entry) -> dict[int, float]:
+    def weigh_lost_time(self, period: LedgerEntry) -> dict[int, float]:
         """A period keeps only sums, so its outages share them by their length. Without one, the nearest gets all."""
         start = period.start
         end = start + sum(period.buckets.values())
         within = self._find_between(start, end)
-        seconds = {index: overlap(start, end, self._starts[index], self._ends[index]) for index in within}
+        seconds = {index: overlap_s(start, end, self._starts[index], self._ends[index]) for index in within}
         last = len(self.incidents) - 1
         if _has_unsaved_steps(self.incidents[last]):  # they were written off in the periods that made them
             unexplained_s = sum(period.buckets.get(bucket, 0.0) for bucket in FAILURES) - sum(seconds.values())

@@ -13,11 +13,11 @@ from typing import Annotated, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
-from orchestrator.core.model.node_labels import GPU_TYPE, RAY_GPU_TYPE, label
-from orchestrator.core.model.periods import HOUR, Share
+from orchestrator.core.model.node_labels import GPU_TYPE, RAY_GPU_TYPE, get_label
+from orchestrator.core.model.periods import HOUR, HardwareShare
 
 
-def full_hour(given: object) -> datetime:
+def parse_full_hour(given: object) -> datetime:
     """Parse a date or time in ISO 8601, by default in UTC. Raises ValueError unless it is a full hour, where periods are cut."""
     with suppress(ValueError):
         at = datetime.fromisoformat(str(given))
@@ -27,8 +27,8 @@ def full_hour(given: object) -> datetime:
     raise ValueError("must be a date or a full hour in UTC, such as 2026-03-01 or 2026-03-01T14:00:00Z")
 
 
-FullHour = Annotated[datetime, BeforeValidator(full_hour)]
-Amount = Annotated[float, Field(ge=0, le=1e12)]
+FullHour = Annotated[datetime, BeforeValidator(parse_full_hour)]
+PriceAmount = Annotated[float, Field(ge=0, le=1e12)]
 
 
 class Price(BaseModel):
@@ -36,8 +36,8 @@ class Price(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    gpu_hour: Amount | None = None
-    cpu_hour: Amount | None = None
+    gpu_hour: PriceAmount | None = None
+    cpu_hour: PriceAmount | None = None
     gpu_type: str | None = None
     labels: dict[str, str] = {}
     valid_from: FullHour = datetime.fromtimestamp(0, UTC)
@@ -54,14 +54,14 @@ class Price(BaseModel):
 
 
 @dataclass(frozen=True)
-class Rate:
+class HourlyRate:
     """``hourly``: of all that has a price; None if nothing has. ``missing``: what has none."""
 
     hourly: float | None
     missing: frozenset[str] = frozenset()
 
 
-def rate(prices: Sequence[Price], shares: Sequence[Share], at: float) -> Rate:
+def compute_rate(prices: Sequence[Price], shares: Sequence[HardwareShare], at: float) -> HourlyRate:
     """Return the rate at ``at`` (Unix seconds). The row with the most conditions wins, then the newest, then the last.
 
     Cores that come with GPUs need no price, because GPU prices usually include them.
@@ -69,7 +69,7 @@ def rate(prices: Sequence[Price], shares: Sequence[Share], at: float) -> Rate:
     valid = sorted((p for p in prices if p.valid_from.timestamp() <= at), key=lambda p: (len(p.conditions), p.valid_from))
     amounts, missing = [], set()
     for share in shares:
-        gpu_type = label(dict(share.labels), GPU_TYPE)
+        gpu_type = get_label(dict(share.labels), GPU_TYPE)
         rows = [price for price in reversed(valid) if price.conditions <= {*share.labels, (RAY_GPU_TYPE, gpu_type)}]
         gpu = next((price.gpu_hour for price in rows if price.gpu_hour is not None), None)
         cpu = next((price.cpu_hour for price in rows if price.cpu_hour is not None), None)
@@ -78,4 +78,4 @@ def rate(prices: Sequence[Price], shares: Sequence[Share], at: float) -> Rate:
             missing.add(f"gpu_hour for {gpu_type or 'GPUs of unknown type'}")
         elif not share.gpus and cpu is None:
             missing.add("cpu_hour")
-    return Rate(sum(amounts) if amounts else None, frozenset(missing))
+    return HourlyRate(sum(amounts) if amounts else None, frozenset(missing))

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, replace
 from keepstep.common.formatting.ledger_buckets import ShareBasis
 from keepstep.common.formatting.units import format_percent
 from orchestrator.core.insights.bottleneck import USE_ALL_GPUS
-from orchestrator.core.ledger.prices import Rate
-from orchestrator.core.model.periods import HOUR, Buckets, Share, added, scaled, without
+from orchestrator.core.ledger.prices import HourlyRate
+from orchestrator.core.model.periods import HOUR, BucketAmounts, HardwareShare, add_buckets, scale_buckets, subtract_buckets
 from workers.contract.timesheet import Bucket
 
 FAILURES = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
@@ -36,7 +36,7 @@ WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
 
 
 @dataclass(frozen=True)
-class Selection:
+class LedgerQuery:
     """Which periods to sum. ``group_by``: job (a set counts as one), member, attempt, period, day, project, user, label:NAME, or None for
     one sum. Times are Unix seconds."""
 
@@ -49,14 +49,14 @@ class Selection:
 
 
 @dataclass(frozen=True)
-class Entry:
+class LedgerEntry:
     """The sum of periods with the same group, nodes and prices. ``start``: of the first. ``name``: of one of their jobs."""
 
     key: str | float | None
     name: str
     start: float
-    shares: tuple[Share, ...]
-    buckets: Buckets
+    shares: tuple[HardwareShare, ...]
+    buckets: BucketAmounts
     steps: float
 
     @property
@@ -66,20 +66,20 @@ class Entry:
 
 
 @dataclass(frozen=True)
-class Waste:
+class WasteFinding:
     kind: str
     message: str
     next_step: str
 
 
 @dataclass
-class Totals:
+class LedgerTotals:
     """Amounts by bucket. ``costs`` is empty if nothing has a price. ``seconds`` follow the nodes that train."""
 
-    seconds: Buckets = field(default_factory=dict)
-    gpu_hours: Buckets = field(default_factory=dict)
-    cpu_hours: Buckets = field(default_factory=dict)
-    costs: Buckets = field(default_factory=dict)
+    seconds: BucketAmounts = field(default_factory=dict)
+    gpu_hours: BucketAmounts = field(default_factory=dict)
+    cpu_hours: BucketAmounts = field(default_factory=dict)
+    costs: BucketAmounts = field(default_factory=dict)
     steps: float = 0.0
     missing_prices: frozenset[str] = frozenset()
 
@@ -106,15 +106,19 @@ class Totals:
         return self.basis.share([Bucket.PRODUCTIVE]) if stepped else None
 
     @property
-    def largest_waste(self) -> Waste | None:
+    def largest_waste(self) -> WasteFinding | None:
         """None if no waste is notable."""
         basis = self.basis
         share, kind = max((basis.share(buckets), kind) for kind, (buckets, _, _) in WASTES.items())
         _, name, remedy = WASTES[kind]
-        return Waste(kind, f"{name} took {format_percent(share, decimals=1)} of the {basis.name}.", remedy) if share >= NOTABLE else None
+        return (
+            WasteFinding(kind, f"{name} took {format_percent(share, decimals=1)} of the {basis.name}.", remedy)
+            if share >= NOTABLE
+            else None
+        )
 
 
-def split_entry(entry: Entry) -> list[Entry]:
+def split_entry(entry: LedgerEntry) -> list[LedgerEntry]:
     """Return the part of the hardware that trains, then a part for each share that has its own bucket. Price each part by itself."""
     seconds = sum(entry.buckets.values())
     extra = [replace(entry, shares=(share,), buckets={share.booked_as: seconds}, steps=0) for share in entry.shares if share.booked_as]
@@ -124,9 +128,9 @@ def split_entry(entry: Entry) -> list[Entry]:
     return [replace(entry, shares=training), *extra]
 
 
-def total(priced: Iterable[tuple[Entry, Rate]]) -> Totals:
+def sum_entries(priced: Iterable[tuple[LedgerEntry, HourlyRate]]) -> LedgerTotals:
     """Sum up parts from ``split_entry``."""
-    result = Totals()
+    result = LedgerTotals()
     for entry, rate in priced:
         gpus = sum(share.gpus for share in entry.shares)
         cpus = sum(share.cpus for share in entry.shares)
@@ -142,15 +146,15 @@ def total(priced: Iterable[tuple[Entry, Rate]]) -> Totals:
     return result
 
 
-def _separate_idle_gpus(entry: Entry) -> Buckets:
+def _separate_idle_gpus(entry: LedgerEntry) -> BucketAmounts:
     """Move the idle GPUs' share of the work to their own bucket. A failure or a wait keeps its whole cost, because it is the cause."""
     idle = sum(share.idle_gpus for share in entry.shares)
     if not idle:
         return entry.buckets
     work = {bucket: entry.buckets.get(bucket, 0.0) for bucket in (Bucket.PRODUCTIVE, Bucket.UNMEASURED)}
-    wasted = scaled(work, idle / sum(share.gpus for share in entry.shares))
-    return added(without(entry.buckets, wasted), {Bucket.IDLE_GPUS: sum(wasted.values())})
+    wasted = scale_buckets(work, idle / sum(share.gpus for share in entry.shares))
+    return add_buckets(subtract_buckets(entry.buckets, wasted), {Bucket.IDLE_GPUS: sum(wasted.values())})
 
 
-def _part(amounts: Buckets, buckets: Iterable[Bucket]) -> float:
+def _part(amounts: BucketAmounts, buckets: Iterable[Bucket]) -> float:
     return sum(amounts.get(bucket, 0.0) for bucket in buckets)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from enum import StrEnum
 
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.model.states import DesiredJobState, JobState
 
 
-class Verb(StrEnum):
+class JobVerb(StrEnum):
     CANCEL = "cancel"
     SUSPEND = "suspend"
     RESUME = "resume"
@@ -16,7 +16,7 @@ class Verb(StrEnum):
     DELETE = "delete"
 
 
-class Standing(StrEnum):
+class EffectiveState(StrEnum):
     """A job's state combined with the user's last request."""
 
     PENDING = "PENDING"
@@ -28,37 +28,62 @@ class Standing(StrEnum):
     CANCELLED = "CANCELLED"
 
 
-class Effect(StrEnum):
+class VerbEffect(StrEnum):
     """The effect of an accepted request."""
 
     DOES = "yes"
     ALREADY = "no change"  # the job is already in the requested state
 
 
-_S, _DOES, _ALREADY = Standing, Effect.DOES, Effect.ALREADY
+_S, _DOES, _ALREADY = EffectiveState, VerbEffect.DOES, VerbEffect.ALREADY
 # Verb -> standing -> effect, or the error code of the refusal.
-TABLE: dict[Verb, dict[Standing, Effect | str]] = {
-    Verb.CANCEL: {
-        _S.PENDING: _DOES, _S.ACTIVE: _DOES, _S.SUSPENDING: _DOES, _S.SUSPENDED: _DOES,
-        _S.CANCELLING: _ALREADY, _S.ENDED: "job_is_final", _S.CANCELLED: _ALREADY,
+TABLE: dict[JobVerb, dict[EffectiveState, VerbEffect | str]] = {
+    JobVerb.CANCEL: {
+        _S.PENDING: _DOES,
+        _S.ACTIVE: _DOES,
+        _S.SUSPENDING: _DOES,
+        _S.SUSPENDED: _DOES,
+        _S.CANCELLING: _ALREADY,
+        _S.ENDED: "job_is_final",
+        _S.CANCELLED: _ALREADY,
     },
-    Verb.SUSPEND: {
-        _S.PENDING: _DOES, _S.ACTIVE: _DOES, _S.SUSPENDING: _ALREADY, _S.SUSPENDED: _ALREADY,
-        _S.CANCELLING: "job_is_cancelling", _S.ENDED: "job_is_final", _S.CANCELLED: "job_is_final",
+    JobVerb.SUSPEND: {
+        _S.PENDING: _DOES,
+        _S.ACTIVE: _DOES,
+        _S.SUSPENDING: _ALREADY,
+        _S.SUSPENDED: _ALREADY,
+        _S.CANCELLING: "job_is_cancelling",
+        _S.ENDED: "job_is_final",
+        _S.CANCELLED: "job_is_final",
     },
-    Verb.RESUME: {
-        _S.PENDING: _ALREADY, _S.ACTIVE: _ALREADY, _S.SUSPENDING: _DOES, _S.SUSPENDED: _DOES,
-        _S.CANCELLING: "job_is_cancelling", _S.ENDED: "job_is_final", _S.CANCELLED: "job_is_final",
+    JobVerb.RESUME: {
+        _S.PENDING: _ALREADY,
+        _S.ACTIVE: _ALREADY,
+        _S.SUSPENDING: _DOES,
+        _S.SUSPENDED: _DOES,
+        _S.CANCELLING: "job_is_cancelling",
+        _S.ENDED: "job_is_final",
+        _S.CANCELLED: "job_is_final",
     },
-    Verb.RETRY: {
-        _S.PENDING: "job_not_final", _S.ACTIVE: "job_not_final", _S.SUSPENDING: "job_not_final", _S.SUSPENDED: "job_not_final",
-        _S.CANCELLING: "job_not_final", _S.ENDED: _DOES, _S.CANCELLED: _DOES,
+    JobVerb.RETRY: {
+        _S.PENDING: "job_not_final",
+        _S.ACTIVE: "job_not_final",
+        _S.SUSPENDING: "job_not_final",
+        _S.SUSPENDED: "job_not_final",
+        _S.CANCELLING: "job_not_final",
+        _S.ENDED: _DOES,
+        _S.CANCELLED: _DOES,
     },
-    Verb.DELETE: {
-        _S.PENDING: "job_not_final", _S.ACTIVE: "job_not_final", _S.SUSPENDING: "job_not_final", _S.SUSPENDED: "job_not_final",
-        _S.CANCELLING: "job_not_final", _S.ENDED: _DOES, _S.CANCELLED: _DOES,
+    JobVerb.DELETE: {
+        _S.PENDING: "job_not_final",
+        _S.ACTIVE: "job_not_final",
+        _S.SUSPENDING: "job_not_final",
+        _S.SUSPENDED: "job_not_final",
+        _S.CANCELLING: "job_not_final",
+        _S.ENDED: _DOES,
+        _S.CANCELLED: _DOES,
     },
-}  # fmt: skip
+}
 REFUSALS = {
     "job_is_final": "it has ended",
     "job_is_cancelling": "it is being cancelled, and you cannot undo that",
@@ -66,16 +91,16 @@ REFUSALS = {
 }
 
 
-def standing(job: Job) -> Standing:
+def effective_state(job: Job) -> EffectiveState:
     if job.state.final:
-        return Standing.CANCELLED if job.state is JobState.CANCELLED else Standing.ENDED
-    if job.desired is Desired.CANCEL:
-        return Standing.CANCELLING
-    if job.desired is Desired.SUSPEND:
-        return Standing.SUSPENDED if job.state is JobState.SUSPENDED else Standing.SUSPENDING
-    return Standing.PENDING if job.state in (JobState.PENDING, JobState.SUSPENDED) else Standing.ACTIVE
+        return EffectiveState.CANCELLED if job.state is JobState.CANCELLED else EffectiveState.ENDED
+    if job.desired is DesiredJobState.CANCEL:
+        return EffectiveState.CANCELLING
+    if job.desired is DesiredJobState.SUSPEND:
+        return EffectiveState.SUSPENDED if job.state is JobState.SUSPENDED else EffectiveState.SUSPENDING
+    return EffectiveState.PENDING if job.state in (JobState.PENDING, JobState.SUSPENDED) else EffectiveState.ACTIVE
 
 
-def effect(verb: Verb, job: Job) -> Effect | str:
+def find_verb_effect(verb: JobVerb, job: Job) -> VerbEffect | str:
     """Return what ``verb`` does to ``job``, or the error code of the refusal."""
-    return TABLE[verb][standing(job)]
+    return TABLE[verb][effective_state(job)]

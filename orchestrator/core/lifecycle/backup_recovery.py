@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.reasons import Reason
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.verification import give_up_verdicts
 from orchestrator.core.model.entities import Attempt, Job
@@ -18,7 +18,7 @@ from workers.contract.messages import Outcome
 FORGOTTEN = "the database was restored from a backup that is older than the end of this attempt"
 
 
-def catch_up(job: Job, attempt: Attempt | None, number: int, generation: int, now: float) -> JobStep | None:
+def catch_up_job(job: Job, attempt: Attempt | None, number: int, generation: int, now: float) -> JobUpdate | None:
     """Return the next step toward the attempt ``number`` and ``generation`` that storage knows. None: the job is not behind.
 
     This costs no restart budget."""
@@ -26,8 +26,8 @@ def catch_up(job: Job, attempt: Attempt | None, number: int, generation: int, no
         return None
     d = JobDecision(job, attempt, now)
     if attempt is not None and attempt.state is not AttemptState.ENDED:
-        d.attempt_is(AttemptState.REMOVING)
-        d.attempt_is(AttemptState.ENDED, outcome=attempt.outcome or Outcome.LOST, message=attempt.message or FORGOTTEN, ended_at=now)
+        d.set_attempt_state(AttemptState.REMOVING)
+        d.set_attempt_state(AttemptState.ENDED, outcome=attempt.outcome or Outcome.LOST, message=attempt.message or FORGOTTEN, ended_at=now)
         give_up_verdicts(d)
         return d.step()
     wanted = job.spec.resources
@@ -35,5 +35,7 @@ def catch_up(job: Job, attempt: Attempt | None, number: int, generation: int, no
     d.new_attempt(replace(newest, generation=generation, outcome=Outcome.LOST, message=FORGOTTEN, ended_at=now))
     d.learn(attempt=number, generation=max(job.generation, generation), unreachable_since=None, saving=None)
     if job.state not in (JobState.SUSPENDED, JobState.CANCELLING):
-        d.job_is(JobState.PENDING, Reason.RESUMED, "waiting for nodes after `keepstep db restore`; it continues from its newest checkpoint")
+        d.set_job_state(
+            JobState.PENDING, Reason.RESUMED, "waiting for nodes after `keepstep db restore`; it continues from its newest checkpoint"
+        )
     return d.step()

@@ -9,15 +9,15 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from keepstep.reasons import Reason
-from orchestrator.core.actions import JobStep
-from orchestrator.core.model.entities import Chain, Event, Job, Parent
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.entities import AwaitedJob, Job, JobDependencies, JobEvent
 from orchestrator.core.model.states import FINAL, JobState
 
 MET_BY = {"succeeded": {JobState.SUCCEEDED}, "failed": {JobState.FAILED}, "ended": FINAL}
 NAMED = 3
 
 
-def follow(job: Job, parents: Mapping[str, Parent], now: float) -> JobStep:
+def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) -> JobUpdate:
     """Keep a job waiting, release it into the queue, or cancel it. ``parents``: by id, without deleted ones."""
     awaited = [each for each in job.spec.after if each.job in job.chain.awaits]
     for each in awaited:
@@ -28,7 +28,9 @@ def follow(job: Job, parents: Mapping[str, Parent], now: float) -> JobStep:
             return _step(job, replace(job, state=JobState.CANCELLED, reason=Reason.PARENT_ENDED, message=text, ended_at=now), now)
     ended = {each.job: parents[each.job] for each in awaited if parents[each.job].state.final}
     left = [each for each in awaited if each.job not in ended]
-    chain = Chain(tuple(each.job for each in left), job.chain.winners | {key: one.winner for key, one in ended.items() if one.winner})
+    chain = JobDependencies(
+        tuple(each.job for each in left), job.chain.winners | {key: one.winner for key, one in ended.items() if one.winner}
+    )
     if not left:
         text = "the jobs in `after` have ended; waiting for the scheduler"
         waits = replace(job.waits, awaited_s=max(0.0, now - job.created_at - job.waits.suspended_s))
@@ -38,7 +40,7 @@ def follow(job: Job, parents: Mapping[str, Parent], now: float) -> JobStep:
     return _step(job, replace(job, chain=chain, reason=Reason.WAITING_FOR_JOB, message=f"waits until {names}{more}"), now)
 
 
-def _step(before: Job, job: Job, now: float) -> JobStep:
+def _step(before: Job, job: Job, now: float) -> JobUpdate:
     is_news = (job.reason, job.chain) != (before.reason, before.chain)
-    events = (Event(job.id, now, str(job.reason), job.message),) if is_news else ()
-    return JobStep(replace(job, reason=str(job.reason)), None, events, changed=job != before)
+    events = (JobEvent(job.id, now, str(job.reason), job.message),) if is_news else ()
+    return JobUpdate(replace(job, reason=str(job.reason)), None, events, changed=job != before)

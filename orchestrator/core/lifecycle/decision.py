@@ -9,10 +9,10 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.reasons import CONTROL, Reason
-from orchestrator.core.actions import Action, JobStep
-from orchestrator.core.model.entities import Attempt, Event, Job, attempt_source
-from orchestrator.core.model.holds import Hold
-from orchestrator.core.model.states import ATTEMPT_TRANSITIONS, AttemptState, JobState, allowed
+from orchestrator.core.actions import JobUpdate, ReconcilerAction
+from orchestrator.core.model.entities import Attempt, Job, JobEvent, attempt_source
+from orchestrator.core.model.holds import JobHold
+from orchestrator.core.model.states import ATTEMPT_TRANSITIONS, AttemptState, JobState, can_transition
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
 
 _ENDED_BY_SERVER = (Reason.GROUP_LOST, Reason.RUN_TIMEOUT)
@@ -21,7 +21,7 @@ _ENDED_BY_SERVER = (Reason.GROUP_LOST, Reason.RUN_TIMEOUT)
 class JobDecision:
     """A decision in progress. ``step`` returns the result. A message that quotes one of the ``reported_texts`` counts as the job's."""
 
-    def __init__(self, job: Job, attempt: Attempt | None, now: float, hold: Hold | None = None, must_leave: bool = False) -> None:
+    def __init__(self, job: Job, attempt: Attempt | None, now: float, hold: JobHold | None = None, must_leave: bool = False) -> None:
         self._before = (_with(job, look_again_at=None), attempt)
         self.job = job
         self.now = now
@@ -30,8 +30,8 @@ class JobDecision:
         self._attempt = attempt
         self.reported_texts = [attempt.message] if attempt and attempt.outcome and attempt.reason not in _ENDED_BY_SERVER else []
         self._deadlines: list[float] = []
-        self._events: list[Event] = []
-        self._actions: list[Action] = []
+        self._events: list[JobEvent] = []
+        self._actions: list[ReconcilerAction] = []
         self._incidents: list[Incident] = []
         self._checkpoints: list[CheckpointRecord] = []
         self._pruned: list[str] = []
@@ -42,16 +42,16 @@ class JobDecision:
         assert self._attempt is not None, f"{self.job.id} has no attempt"
         return self._attempt
 
-    def job_is(self, state: JobState, reason: Reason | str, message: str, **facts: Any) -> None:
+    def set_job_state(self, state: JobState, reason: Reason | str, message: str, **facts: Any) -> None:
         """Set the job's state, reason and message. The state may stay the same."""
         old = self._before[0].state  # at most one transition per decision, because the database sees only the result
-        if not allowed(old, state) or self.job.state not in (old, state):
+        if not can_transition(old, state) or self.job.state not in (old, state):
             raise AssertionError(f"{self.job.id}: {old} must not become {state} ({reason}: {message})")
         if (self.job.state, self.job.reason) != (state, str(reason)):
             self.tell(str(reason), message)
         self.job = _with(self.job, state=state, reason=str(reason), message=message, message_source=self._find_source(message), **facts)
 
-    def attempt_is(self, state: AttemptState, **facts: Any) -> None:
+    def set_attempt_state(self, state: AttemptState, **facts: Any) -> None:
         old = self.attempt.state
         if old != state and state not in ATTEMPT_TRANSITIONS[old]:
             raise AssertionError(f"{self.job.id}: attempt {self.attempt.number} is {old} and must not become {state}")
@@ -68,12 +68,12 @@ class JobDecision:
     def learn_attempt(self, **facts: Any) -> None:
         self._attempt = replace(self.attempt, **facts)
 
-    def do(self, action: Action) -> None:
+    def add_action(self, action: ReconcilerAction) -> None:
         self._actions.append(action)
 
     def tell(self, reason: str, message: str) -> None:
         number = self._attempt.number if self._attempt is not None else None
-        self._events.append(Event(self.job.id, self.now, str(reason), message, self._find_source(message), attempt=number))
+        self._events.append(JobEvent(self.job.id, self.now, str(reason), message, self._find_source(message), attempt=number))
 
     def _find_source(self, message: str) -> str:
         quotes_job = any(text and text in message for text in self.reported_texts)
@@ -81,7 +81,7 @@ class JobDecision:
 
     def record(
         self,
-        events: tuple[Event, ...] = (),
+        events: tuple[JobEvent, ...] = (),
         incidents: tuple[Incident, ...] = (),
         checkpoints: tuple[CheckpointRecord, ...] = (),
         pruned: tuple[str, ...] = (),
@@ -98,11 +98,11 @@ class JobDecision:
         """Decide again at ``at`` (Unix seconds), even if nothing changes."""
         self._deadlines.append(at)
 
-    def step(self) -> JobStep:
+    def step(self) -> JobUpdate:
         recorded = self._events or self._incidents or self._checkpoints or self._pruned or self._checks
         after = (_with(self.job, look_again_at=None), self._attempt)
         old, new = self._before[1], self._attempt
-        return JobStep(
+        return JobUpdate(
             job=_with(self.job, look_again_at=min(self._deadlines, default=None)),
             attempt=self._attempt,
             events=tuple(self._events),

@@ -8,10 +8,10 @@ from typing import TypeVar
 from keepstep.client.transfer.upload_manifest import SCHEME
 from keepstep.frameworks.trials import Trial
 from orchestrator.core.actions import CreateGroup
-from orchestrator.core.model.entities import Attempt, Chain, Job
+from orchestrator.core.model.entities import Attempt, Job, JobDependencies
 from orchestrator.core.spec.inputs import JobOutput
 from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.core.spec.sections import Section
+from orchestrator.core.spec.sections import SpecSection
 from workers.contract.group_spec import (
     CheckpointPolicy,
     GroupSpec,
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Roots:
+class StorageLayout:
     """Folders of jobs and bundles, as absolute paths or URLs without a trailing slash."""
 
     jobs: str
@@ -42,27 +42,27 @@ class Roots:
         return storage_url(job.id, job.spec, self)
 
 
-def roots(storage: str) -> Roots:
+def build_storage_layout(storage: str) -> StorageLayout:
     """Return the folders below the storage setting."""
     base = storage.rstrip("/")
-    return Roots(jobs=f"{base}/jobs", bundles=f"{base}/bundles")
+    return StorageLayout(jobs=f"{base}/jobs", bundles=f"{base}/bundles")
 
 
-def storage_url(job_id: str, spec: JobSpec, roots: Roots) -> str:
+def storage_url(job_id: str, spec: JobSpec, roots: StorageLayout) -> str:
     """Return the job's own folder."""
     return f"{(spec.checkpoint.storage or roots.jobs).rstrip('/')}/{job_id}"
 
 
-def bundle_url(sha256: str, roots: Roots) -> str:
+def bundle_url(sha256: str, roots: StorageLayout) -> str:
     return f"{roots.bundles}/{sha256}.zip"
 
 
-def creation(job: Job, attempt: Attempt, roots: Roots) -> CreateGroup:
+def plan_group_creation(job: Job, attempt: Attempt, roots: StorageLayout) -> CreateGroup:
     """Return the action that creates the group of ``attempt``, the newest one of ``job``."""
-    return CreateGroup(group_spec(job, attempt, roots), tuple(job.spec.secrets))
+    return CreateGroup(build_group_spec(job, attempt, roots), tuple(job.spec.secrets))
 
 
-def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
+def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupSpec:
     """Return the spec for ``attempt``, the newest one of ``job``. It stays the same while the attempt is PLANNED."""
     spec = job.spec
     resources = _section(Resources, spec.resources)
@@ -108,7 +108,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
     )
 
 
-def _input(name: str, source: str | JobOutput, chain: Chain, roots: Roots) -> InputSpec:
+def _input(name: str, source: str | JobOutput, chain: JobDependencies, roots: StorageLayout) -> InputSpec:
     if isinstance(source, JobOutput):
         producer = chain.winners.get(source.job, source.job)
         return InputSpec(name, f"{(source.storage or roots.jobs).rstrip('/')}/{producer}/outputs/{source.output}", "output")
@@ -123,6 +123,6 @@ def _trial(spec: JobSpec, first_step: int) -> Trial | None:
     return Trial(first_step + trial.steps, trial.seed, trial.fp32, trial.fingerprints, tuple(first_step + steps for steps in trial.pauses))
 
 
-def _section(kind: type[T], given: Section) -> T:
+def _section(kind: type[T], given: SpecSection) -> T:
     """Copy the fields that a coordinator needs, by name."""
     return kind(**{name: getattr(given, name) for name in kind.__dataclass_fields__})  # type: ignore[attr-defined]

@@ -8,38 +8,38 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.reasons import Reason
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.lifecycle.group_spec import Roots, creation
+from orchestrator.core.lifecycle.group_spec import StorageLayout, plan_group_creation
 from orchestrator.core.lifecycle.lost_attempts import await_retry
 from orchestrator.core.lifecycle.unsaved_work import unsaved_remark
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.holds import Hold, rests
-from orchestrator.core.model.states import AttemptState, Desired, JobState
-from orchestrator.core.scheduling.outcomes import Placement, Waiting
+from orchestrator.core.model.holds import JobHold, is_paused_at_rung
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 
 
-def without_group(d: JobDecision) -> None:
-    """Apply the user's request and the run limit. If the job keeps waiting, ``place`` or ``wait`` decides next."""
-    limit = run_limit(d.job)
+def decide_without_group(d: JobDecision) -> None:
+    """Apply the user's request and the run limit. If the job keeps waiting, ``place_job`` or ``keep_waiting`` decides next."""
+    limit = run_deadline(d.job)
     suspended = d.job.state is JobState.SUSPENDED
     if d.job.state.final:
         return
-    if d.job.desired is Desired.CANCEL:
+    if d.job.desired is DesiredJobState.CANCEL:
         when = "while it was suspended" if suspended else "while it waited"
-        when = f"at its rung, step {d.job.stop_at}; `keepstep retry {d.job.id}` continues it" if rests(d.job) else when
-        d.job_is(JobState.CANCELLED, Reason.CANCELLED, f"cancelled {when}{_describe_loss(d)}", ended_at=d.now, suspended_at=None)
-    elif d.job.desired is Desired.SUSPEND:
+        when = f"at its rung, step {d.job.stop_at}; `keepstep retry {d.job.id}` continues it" if is_paused_at_rung(d.job) else when
+        d.set_job_state(JobState.CANCELLED, Reason.CANCELLED, f"cancelled {when}{_describe_loss(d)}", ended_at=d.now, suspended_at=None)
+    elif d.job.desired is DesiredJobState.SUSPEND:
         if not suspended:
-            suspend(d, "suspended while it waited")
+            suspend_job(d, "suspended while it waited")
         elif d.job.reason != Reason.SUSPENDED:  # it was held, and the end of that hold will not resume it now
-            d.job_is(JobState.SUSPENDED, Reason.SUSPENDED, "suspended until you resume it")
+            d.set_job_state(JobState.SUSPENDED, Reason.SUSPENDED, "suspended until you resume it")
     elif d.hold is not None:
         keep_held(d, d.hold)
     elif suspended:
-        resume(d, "resumed; waiting for nodes")
+        resume_job(d, "resumed; waiting for nodes")
     elif limit is not None and d.now >= limit:
-        d.job_is(JobState.FAILED, Reason.RUN_TIMEOUT, run_timeout_text(d.job) + _describe_loss(d), ended_at=d.now)
+        d.set_job_state(JobState.FAILED, Reason.RUN_TIMEOUT, run_timeout_text(d.job) + _describe_loss(d), ended_at=d.now)
     else:
         await_retry(d)
 
@@ -52,7 +52,7 @@ def _describe_loss(d: JobDecision) -> str:
     return f"; all steps after step {d.job.stored_step or 0} were only in the nodes' memory, and are lost{remark}"
 
 
-def place(job: Job, attempt: Attempt | None, placement: Placement, now: float, roots: Roots) -> JobStep:
+def place_job(job: Job, attempt: Attempt | None, placement: JobPlacement, now: float, roots: StorageLayout) -> JobUpdate:
     """Start a new attempt of a waiting job on the chosen nodes."""
     d = JobDecision(job, attempt, now)
     resources = job.spec.resources
@@ -73,67 +73,67 @@ def place(job: Job, attempt: Attempt | None, placement: Placement, now: float, r
     _start_clock(d)
     d.learn(turn=replace(job.turn, claim=None))
     names = ", ".join(node.label for node in placement.nodes)
-    d.job_is(JobState.STARTING, Reason.PLACED, f"starting attempt {new.number} on {names}{placement.remark}", attempt=new.number)
-    d.do(creation(d.job, new, roots))
+    d.set_job_state(JobState.STARTING, Reason.PLACED, f"starting attempt {new.number} on {names}{placement.remark}", attempt=new.number)
+    d.add_action(plan_group_creation(d.job, new, roots))
     return d.step()
 
 
-def wait(job: Job, attempt: Attempt | None, waiting: Waiting, now: float) -> JobStep:
+def keep_waiting(job: Job, attempt: Attempt | None, waiting: WaitExplanation, now: float) -> JobUpdate:
     """Keep the job in the queue and record why it waits."""
-    limit = run_limit(job)
-    if waiting == saved_answer(job) and limit == job.look_again_at:
-        return JobStep(job, attempt, changed=False)
+    limit = run_deadline(job)
+    if waiting == saved_explanation(job) and limit == job.look_again_at:
+        return JobUpdate(job, attempt, changed=False)
     d = JobDecision(job, attempt, now)
-    d.job_is(JobState.PENDING, waiting.reason, waiting.message, estimated_start_at=waiting.estimated_start_at)
+    d.set_job_state(JobState.PENDING, waiting.reason, waiting.message, estimated_start_at=waiting.estimated_start_at)
     d.learn(turn=replace(job.turn, claim=waiting.claim))
     if limit is not None:
         d.look_again(limit)
     return d.step()
 
 
-def saved_answer(job: Job) -> tuple[object, ...]:
-    """Return what equals the scheduler's ``Waiting`` if that has no news."""
+def saved_explanation(job: Job) -> tuple[object, ...]:
+    """Return what equals the scheduler's ``WaitExplanation`` if that has no news."""
     return job.reason, job.message, job.estimated_start_at, job.turn.claim
 
 
-def held_up(job: Job, attempt: Attempt | None, problem: str, now: float) -> JobStep:
+def wait_for_stray_group(job: Job, attempt: Attempt | None, problem: str, now: float) -> JobUpdate:
     """Keep the job waiting until a stray group of it is removed."""
     d = JobDecision(job, attempt, now)
     text = f"an earlier attempt could not be removed yet: {problem}; the job waits, and KeepStep tries again"
-    d.job_is(job.state, Reason.NOT_REMOVED, text)
+    d.set_job_state(job.state, Reason.NOT_REMOVED, text)
     return d.step()
 
 
-def suspend(d: JobDecision, text: str) -> None:
+def suspend_job(d: JobDecision, text: str) -> None:
     """Suspend the job. The message is ``text``, any problem of the attempt, and the step from which the job will continue."""
     if d.job.attempt:
         added = d.attempt.message if d.attempt.reason == Reason.SUSPEND_REQUESTED else ""
-        text = "; ".join(filter(None, (text, added, continues_from(d.job))))
+        text = "; ".join(filter(None, (text, added, describe_resume_point(d.job))))
     _start_clock(d)
-    d.job_is(JobState.SUSPENDED, Reason.SUSPENDED, text, suspended_at=d.now, turn=replace(d.job.turn, claim=None))
+    d.set_job_state(JobState.SUSPENDED, Reason.SUSPENDED, text, suspended_at=d.now, turn=replace(d.job.turn, claim=None))
 
 
-def keep_held(d: JobDecision, hold: Hold) -> None:
+def keep_held(d: JobDecision, hold: JobHold) -> None:
     """Suspend the job, or keep it suspended, and say what would resume it."""
     if d.job.state is not JobState.SUSPENDED:
         _start_clock(d)
         d.learn(suspended_at=d.now, turn=replace(d.job.turn, claim=None))
     unsaved = d.attempt.message if d.job.attempt and d.attempt.reason == Reason.AT_RUNG else ""
-    parts = (f"suspended, because {hold.why}", unsaved, continues_from(d.job) if d.job.attempt else "", hold.remedy)
-    d.job_is(JobState.SUSPENDED, hold.reason, "; ".join(filter(None, parts)))
+    parts = (f"suspended, because {hold.why}", unsaved, describe_resume_point(d.job) if d.job.attempt else "", hold.remedy)
+    d.set_job_state(JobState.SUSPENDED, hold.reason, "; ".join(filter(None, parts)))
 
 
-def requeue(d: JobDecision) -> None:
+def requeue_job(d: JobDecision) -> None:
     """Put a job back into the queue whose attempt ended through no fault of its own. It keeps its age, and its run time stands still."""
     if d.attempt.reason == Reason.TOO_FEW_NODES:
         d.learn(turn=replace(d.job.turn, elastic=False))
         text = f"{d.attempt.message}. It starts again when all nodes are free"
     else:
-        text = f"preempted, because {d.attempt.message}; {continues_from(d.job)}"
-    d.job_is(JobState.PENDING, d.attempt.reason, text, suspended_at=min(d.now, d.attempt.ended_at or d.now))
+        text = f"preempted, because {d.attempt.message}; {describe_resume_point(d.job)}"
+    d.set_job_state(JobState.PENDING, d.attempt.reason, text, suspended_at=min(d.now, d.attempt.ended_at or d.now))
 
 
-def continues_from(job: Job) -> str:
+def describe_resume_point(job: Job) -> str:
     """Describe the state from which a stopped job continues."""
     stored, best = job.stored_step, job.best_step
     if stored is None and best is None:
@@ -146,9 +146,9 @@ def continues_from(job: Job) -> str:
     return f"it continues from the checkpoint of step {stored}{lost}"
 
 
-def resume(d: JobDecision, text: str) -> None:
+def resume_job(d: JobDecision, text: str) -> None:
     _start_clock(d)
-    d.job_is(JobState.PENDING, Reason.RESUMED, text, resumed_at=d.now)
+    d.set_job_state(JobState.PENDING, Reason.RESUMED, text, resumed_at=d.now)
 
 
 def _start_clock(d: JobDecision) -> None:
@@ -157,7 +157,7 @@ def _start_clock(d: JobDecision) -> None:
     d.learn(suspended_at=None, suspended_s=d.job.suspended_s + paused_s)
 
 
-def run_limit(job: Job) -> float | None:
+def run_deadline(job: Job) -> float | None:
     """Return when the job reaches ``timeouts.run_hours`` (Unix seconds), not counting suspended time. None: no limit applies now."""
     run_s = job.spec.timeouts.run_s
     if run_s is None or job.started_at is None or job.suspended_at is not None:
@@ -169,9 +169,9 @@ def run_timeout_text(job: Job) -> str:
     return f"ran longer than timeouts.run_hours = {job.spec.timeouts.run_hours:g}"
 
 
-def waits(job: Job) -> bool:
+def is_waiting_for_nodes(job: Job) -> bool:
     """Return whether the job waits for nodes."""
-    return job.state is JobState.PENDING and job.desired is Desired.RUN and not job.chain.awaits and job.turn.retry_at is None
+    return job.state is JobState.PENDING and job.desired is DesiredJobState.RUN and not job.chain.awaits and job.turn.retry_at is None
 
 
 def waiting_since(job: Job, attempt: Attempt | None) -> float:

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
-from orchestrator.core.actions import JobStep, RemoveGroup
-from orchestrator.core.lifecycle.inactive_jobs import continues_from
+from orchestrator.core.actions import JobUpdate, RemoveGroup
+from orchestrator.core.lifecycle.inactive_jobs import describe_resume_point
 from orchestrator.core.model.claims import SnapshotSite
-from orchestrator.core.model.entities import Attempt, Event, Job, Node, NodeState
-from orchestrator.core.model.states import AttemptState, Desired
+from orchestrator.core.model.entities import Attempt, Job, JobEvent, Node, NodeState
+from orchestrator.core.model.states import AttemptState, DesiredJobState
 from orchestrator.core.nodes.former_names import update_names
 from workers.contract.messages import Outcome
 
@@ -22,7 +22,7 @@ KEEP_S = 24 * 3600.0
 UNSEEN_ENDS = (Reason.GROUP_LOST, Reason.NODE_LOST)  # the ranks may have trained on after their last report
 
 
-def tend_snapshots(step: JobStep, nodes: Sequence[Node] | None, now: float) -> JobStep:
+def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: float) -> JobUpdate:
     """Add to a decision where the job's snapshots are, and whether they stay."""
     job, attempt, before = step.job, step.attempt, step.job.turn.site
     if attempt is None:
@@ -34,8 +34,10 @@ def tend_snapshots(step: JobStep, nodes: Sequence[Node] | None, now: float) -> J
         site = _while_waiting(replace(site, nodes=update_names(site.nodes, nodes)), nodes, now)
         if site is None:
             job = replace(job, turn=replace(job.turn, site=None))
-            text = f"the job has not run for {KEEP_S / 3600:g} h, so KeepStep freed its snapshots for other jobs; {continues_from(job)}"
-            step = replace(step, events=(*step.events, Event(job.id, now, EventReason.STATE_UNUSABLE, text, attempt=attempt.number)))
+            text = (
+                f"the job has not run for {KEEP_S / 3600:g} h, so KeepStep freed its snapshots for other jobs; {describe_resume_point(job)}"
+            )
+            step = replace(step, events=(*step.events, JobEvent(job.id, now, EventReason.STATE_UNUSABLE, text, attempt=attempt.number)))
     if site != before:
         step = replace(step, job=replace(job, turn=replace(job.turn, site=site)), changed=True)
     if site and site.is_kept:
@@ -62,7 +64,7 @@ def _next_site(job: Job, attempt: Attempt, now: float) -> SnapshotSite | None:
         return None if job.state.final else site
     if attempt.state is not AttemptState.REMOVING or site is None:
         return site
-    is_over = job.desired is Desired.CANCEL or attempt.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)
+    is_over = job.desired is DesiredJobState.CANCEL or attempt.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)
     if is_over or attempt.reason == Reason.NO_ROOM_FOR_CHECKPOINT:  # older snapshots would keep taking that room
         return None
     if site.is_kept or _is_lost_unsaved(job, attempt):

@@ -14,14 +14,14 @@ from keepstep.reasons import EventReason, Reason
 from orchestrator.core.actions import RemoveGroup
 from orchestrator.core.insights.failure_advice import REPEATED_FAILURE_REASONS
 from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.lifecycle.reports import known_open
+from orchestrator.core.lifecycle.reports import merge_open_incidents
 from orchestrator.core.lifecycle.unsaved_work import unsaved_remark, unsaved_steps
 from orchestrator.core.lifecycle.verification import mark_unverified
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.nodes.suspects import LAUNCH_CAUSES
 from workers.contract.messages import Failure, FailureClass, FollowUp, GroupReport, Incident, Outcome
-from workers.policy.diagnosis.incidents import resumed
+from workers.policy.diagnosis.incidents import with_lost_steps
 from workers.policy.recovery.budget import TABLE, count_spent, trim_failures
 
 REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES, Reason.AT_RUNG)  # the coordinator ends these attempts itself
@@ -30,7 +30,7 @@ MIN_RELAUNCHES = 3  # without a pause, because other nodes may work
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 5.0, 900.0
 
 
-def lose(d: JobDecision, reason: Reason, message: str, at: float, *, reported: bool = False) -> None:
+def lose_attempt(d: JobDecision, reason: Reason, message: str, at: float, *, reported: bool = False) -> None:
     """End an attempt whose failure another placement may fix. ``reported``: the coordinator has already reported the incident."""
     is_storage = reason is Reason.STORAGE_UNAVAILABLE  # however many attempts it ends, it is one incident and costs no budget
     if not reported and not (is_storage and d.job.open_incidents):
@@ -39,12 +39,12 @@ def lose(d: JobDecision, reason: Reason, message: str, at: float, *, reported: b
         paid = Failure(at=at, kind=incident.kind, cause=incident.cause, signature=incident.cause, step=d.job.best_step)
         if not is_storage:
             d.learn(failures=trim_failures((*d.job.failures, paid), d.job.spec.restart))
-        d.learn(open_incidents=known_open(d.job.open_incidents, (incident,)))
-    d.attempt_is(AttemptState.REMOVING, outcome=Outcome.LOST, reason=str(reason), message=message, ended_at=at)
-    d.learn(stalled=0 if gained(d.job, d.attempt) else d.job.stalled + 1)
-    if d.job.state is not JobState.CANCELLING and d.job.desired is Desired.RUN:
-        d.job_is(JobState.RECOVERING, Reason.GROUP_LOST, message)
-    d.do(RemoveGroup(d.job.id, d.attempt.number))
+        d.learn(open_incidents=merge_open_incidents(d.job.open_incidents, (incident,)))
+    d.set_attempt_state(AttemptState.REMOVING, outcome=Outcome.LOST, reason=str(reason), message=message, ended_at=at)
+    d.learn(stalled=0 if has_made_progress(d.job, d.attempt) else d.job.stalled + 1)
+    if d.job.state is not JobState.CANCELLING and d.job.desired is DesiredJobState.RUN:
+        d.set_job_state(JobState.RECOVERING, Reason.GROUP_LOST, message)
+    d.add_action(RemoveGroup(d.job.id, d.attempt.number))
 
 
 def refund_failed_start(d: JobDecision, without_storage: frozenset[str]) -> None:
@@ -55,29 +55,29 @@ def refund_failed_start(d: JobDecision, without_storage: frozenset[str]) -> None
             d.learn(failures=kept, stalled=max(0, d.job.stalled - 1))
 
 
-def pause_after(job: Job, attempt: Attempt, now: float) -> float:
+def relaunch_delay_s(job: Job, attempt: Attempt, now: float) -> float:
     """Return the seconds between a lost attempt and the next one."""
-    used, limit = budgets(job, now)[FailureClass.INFRASTRUCTURE]
+    used, limit = count_budget_use(job, now)[FailureClass.INFRASTRUCTURE]
     has_tried_often = used > limit or attempt.reason in REPEATED_FAILURE_REASONS
     doublings = job.stalled if has_tried_often else job.stalled - MIN_RELAUNCHES - 1
     return 0.0 if doublings < 0 else min(FIRST_PAUSE_S * 2.0 ** min(doublings, 20), LONGEST_PAUSE_S)
 
 
-def relaunch(d: JobDecision) -> None:
+def relaunch_job(d: JobDecision) -> None:
     """Put a job back into the queue after a lost attempt, at once or after a pause."""
     job, attempt = d.job, d.attempt
-    pause_s = pause_after(job, attempt, d.now)
+    pause_s = relaunch_delay_s(job, attempt, d.now)
     cause = f"attempt {attempt.number}: {attempt.message}"
     if not pause_s:
-        d.job_is(JobState.PENDING, Reason.GROUP_LOST, f"waiting to be placed again; {cause}")
+        d.set_job_state(JobState.PENDING, Reason.GROUP_LOST, f"waiting to be placed again; {cause}")
     elif job.spec.trial is not None:
         text = f"{attempt.message}; a trial does not wait for a repair{unsaved_remark(job, attempt)}"
-        d.job_is(JobState.FAILED, Reason.NO_PROGRESS, text, ended_at=attempt.ended_at)
+        d.set_job_state(JobState.FAILED, Reason.NO_PROGRESS, text, ended_at=attempt.ended_at)
     else:
         retry_at = d.now + pause_s
         when = f"{datetime.fromtimestamp(retry_at, UTC):%b %-d at %H:%M:%S} UTC"
         text = f"waiting without nodes for a fault to end; {cause}. The next try is on {when}. To try now, run `keepstep resume {job.id}`"
-        d.job_is(JobState.PENDING, Reason.GROUP_LOST, text, turn=replace(job.turn, retry_at=retry_at))
+        d.set_job_state(JobState.PENDING, Reason.GROUP_LOST, text, turn=replace(job.turn, retry_at=retry_at))
         d.look_again(retry_at)
 
 
@@ -91,7 +91,7 @@ def await_retry(d: JobDecision) -> None:
         d.look_again(d.now)
 
 
-def budgets(job: Job, now: float) -> dict[FailureClass, tuple[int, int]]:
+def count_budget_use(job: Job, now: float) -> dict[FailureClass, tuple[int, int]]:
     """Return (used, limit) of each restart budget."""
     restart, step = job.spec.restart, job.pace.counted_step or job.best_step
     recent = [f for f in job.failures if f.at > now - restart.window_s]
@@ -99,7 +99,7 @@ def budgets(job: Job, now: float) -> dict[FailureClass, tuple[int, int]]:
     return {payer: (count_spent(recent, payer, restart, step), TABLE[payer].budget(restart)) for payer in payers}
 
 
-def gained(job: Job, attempt: Attempt) -> bool:
+def has_made_progress(job: Job, attempt: Attempt) -> bool:
     """Return whether the attempt finished a new step. If the script reports no steps, having run counts, unless it kept failing."""
     if job.best_step is None:
         return attempt.started_at is not None and attempt.reason not in REPEATED_FAILURE_REASONS
@@ -126,7 +126,7 @@ def _incident(d: JobDecision, reason: Reason, message: str, at: float) -> Incide
 
 def _last_step(d: JobDecision) -> int | None:
     """Ranks that still repeat steps have not reached the best one."""
-    is_repeating = bool(d.job.open_incidents) or not gained(d.job, d.attempt)
+    is_repeating = bool(d.job.open_incidents) or not has_made_progress(d.job, d.attempt)
     return d.job.step if is_repeating and d.job.best_step is not None and d.job.step is not None else d.job.best_step
 
 
@@ -147,7 +147,7 @@ def record_loss_while_leaving(d: JobDecision, report: GroupReport | None) -> Non
     reason, what = (Reason.NODE_LOST, f"node {names}") if gone else (Reason.GROUP_LOST, "the group")
     incident = _incident(d, reason, f"{what} was lost while the job saved its state to leave its nodes", d.now)
     if report is not None:  # else the next attempt may find the snapshots, or a checkpoint that was never reported
-        incident = resumed(incident, d.job.stored_step or 0, Source.STORAGE if d.job.stored_step else Source.NONE)
+        incident = with_lost_steps(incident, d.job.stored_step or 0, Source.STORAGE if d.job.stored_step else Source.NONE)
     incident = replace(incident, recovered_at=d.now, at_least=len(gone) in (0, len(d.attempt.nodes)))
     incident = mark_unverified(incident, "The job's events have the verification of its next start")
     d.record(incidents=(incident,))

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from keepstep.common.formatting.failure_cost import loss_text
+from keepstep.common.formatting.failure_cost import describe_lost_work
 from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.sanitizing import cut_text
 from keepstep.reasons import EventReason
 from keepstep.snapshot.writing.interval import SHARE
-from orchestrator.core.insights.work_at_risk import at_risk
+from orchestrator.core.insights.work_at_risk import estimate_work_at_risk
 from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.model.entities import Backlog, Job, Lag, Tier
+from orchestrator.core.model.entities import Job, SaveBacklog, SaveLag, SaveTier
 from workers.contract.messages import GroupEvent, GroupPhase, GroupReport
 from workers.policy.checkpoints.interval import auto_interval
 
@@ -25,14 +25,14 @@ GRACE_STEPS = 5
 STORAGE_GRACE_S, MEMORY_GRACE_S = 60.0, 300.0  # the parity of a large state may take minutes
 UNSEEN_S = 30.0  # a gap between two reports counts no longer, because the job may have saved meanwhile
 MAX_CAUSE = 300  # characters
-NAMES = {Tier.SNAPSHOTS: "snapshots", Tier.PEERS: "copies or parity on other nodes", Tier.CHECKPOINTS: "checkpoints"}
+NAMES = {SaveTier.SNAPSHOTS: "snapshots", SaveTier.PEERS: "copies or parity on other nodes", SaveTier.CHECKPOINTS: "checkpoints"}
 
 
 def watch_saving(d: JobDecision, report: GroupReport, new_events: Iterable[GroupEvent]) -> None:
     """Update the job's backlog from a report whose other facts the job already has."""
     old = d.job.backlog
     saved = _saved_steps(d.job, report)
-    lags = {tier: _after_save(old.lags.get(tier, Lag()), step) for tier, step in saved.items()}
+    lags = {tier: _after_save(old.lags.get(tier, SaveLag()), step) for tier, step in saved.items()}
     for event in new_events:
         lags = {tier: _with_cause(lag, tier, event) for tier, lag in lags.items()}
     backlog = replace(old, lags=lags, write_s=max(old.write_s, d.job.turn.save_s))
@@ -49,35 +49,38 @@ def watch_saving(d: JobDecision, report: GroupReport, new_events: Iterable[Group
     d.learn(backlog=replace(backlog, overdue_since=(old.overdue_since or d.now) if late else None))
 
 
-def _saved_steps(job: Job, report: GroupReport) -> dict[Tier, int]:
+def _saved_steps(job: Job, report: GroupReport) -> dict[SaveTier, int]:
     """Return the newest step of each tier that the job should have. 0: the report shows none."""
     has_snapshots = job.protection.report is not None and job.protection.report.level is ProtectionLevel.SNAPSHOTS
     if not has_snapshots and (report.phase is GroupPhase.RUNNING or not job.backlog.lags):
         return {}
-    saved = {Tier.CHECKPOINTS: job.stored_step or 0}
+    saved = {SaveTier.CHECKPOINTS: job.stored_step or 0}
     if report.outcome is not None and job.stored_step == job.best_step:
         return saved
     nodes = [rank.safe for rank in report.ranks if rank.safe]
     if not nodes or job.pace.behind is None or report.phase is not GroupPhase.RUNNING:
         return dict.fromkeys(job.backlog.lags, 0) | saved
-    saved[Tier.SNAPSHOTS] = min((node.in_memory for node in nodes if node.in_memory is not None), default=0)
+    saved[SaveTier.SNAPSHOTS] = min((node.in_memory for node in nodes if node.in_memory is not None), default=0)
     if len(nodes) > 1 and job.spec.roles is None:  # with roles, one node may have all the state
-        saved[Tier.PEERS] = min((node.on_peers for node in nodes if node.on_peers is not None), default=0)
+        saved[SaveTier.PEERS] = min((node.on_peers for node in nodes if node.on_peers is not None), default=0)
     return saved
 
 
-def _after_save(lag: Lag, step: int) -> Lag:
+def _after_save(lag: SaveLag, step: int) -> SaveLag:
     if step in (0, lag.saved_step):
         return lag
-    return Lag(step, is_overdue=lag.is_overdue and step < lag.saved_step)  # going back saves nothing
+    return SaveLag(step, is_overdue=lag.is_overdue and step < lag.saved_step)  # going back saves nothing
 
 
-def _with_cause(lag: Lag, tier: Tier, event: GroupEvent) -> Lag:
-    explains = event.reason == EventReason.SNAPSHOTS_DEGRADED or (event.reason, tier) == (EventReason.CHECKPOINT_FAILED, Tier.CHECKPOINTS)
+def _with_cause(lag: SaveLag, tier: SaveTier, event: GroupEvent) -> SaveLag:
+    explains = event.reason == EventReason.SNAPSHOTS_DEGRADED or (event.reason, tier) == (
+        EventReason.CHECKPOINT_FAILED,
+        SaveTier.CHECKPOINTS,
+    )
     return replace(lag, cause=cut_text(event.message, MAX_CAUSE)) if explains else lag
 
 
-def _after_steps(backlog: Backlog, job: Job, report: GroupReport, now: float) -> Backlog:
+def _after_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: float) -> SaveBacklog:
     """Add the steps since the last report to each tier that has saved nothing meanwhile."""
     steps = max(0, report.step - backlog.step) if report.step and backlog.step else 0
     step_s = max(rank.step_seconds or 0.0 for rank in report.ranks)
@@ -86,30 +89,30 @@ def _after_steps(backlog: Backlog, job: Job, report: GroupReport, now: float) ->
     lags = {}
     for tier, lag in backlog.lags.items():
         new = replace(lag, stall_s=max(lag.stall_s, stall_s))
-        if tier is Tier.CHECKPOINTS and report.saving and report.saving.bytes > lag.written:  # further than any earlier try
+        if tier is SaveTier.CHECKPOINTS and report.saving and report.saving.bytes > lag.written:  # further than any earlier try
             new = replace(new, written=report.saving.bytes, idle_s=0.0)
-        elif lag.saved_step == job.backlog.lags.get(tier, Lag()).saved_step:
+        elif lag.saved_step == job.backlog.lags.get(tier, SaveLag()).saved_step:
             new = replace(new, steps=lag.steps + steps, seconds=lag.seconds + seconds, idle_s=lag.idle_s + seconds)
         new = _without_lost_steps(new, report.step)
-        is_late = _lacks_checkpoint(job, new, backlog.write_s, now) if tier is Tier.CHECKPOINTS else _lacks_snapshot(job, new)
+        is_late = _lacks_checkpoint(job, new, backlog.write_s, now) if tier is SaveTier.CHECKPOINTS else _lacks_snapshot(job, new)
         lags[tier] = replace(new, is_overdue=lag.is_overdue or (is_late and new.idle_s > GRACE_STEPS * step_s))
     return replace(backlog, lags=lags, step=report.step)
 
 
-def _without_lost_steps(lag: Lag, step: int | None) -> Lag:
+def _without_lost_steps(lag: SaveLag, step: int | None) -> SaveLag:
     """After a restart or a rollback, the next save is further away again."""
     if not step or lag.steps <= (unsaved := max(0, step - lag.saved_step)):
         return lag
     return replace(lag, steps=unsaved, seconds=lag.seconds * unsaved / lag.steps)
 
 
-def _lacks_snapshot(job: Job, lag: Lag) -> bool:
+def _lacks_snapshot(job: Job, lag: SaveLag) -> bool:
     every = job.spec.checkpoint.snapshot_every_steps
     is_due = lag.seconds * SHARE > INTERVALS * lag.stall_s if every == "auto" else lag.steps > INTERVALS * every
     return is_due and lag.seconds > MEMORY_GRACE_S
 
 
-def _lacks_checkpoint(job: Job, lag: Lag, write_s: float, now: float) -> bool:
+def _lacks_checkpoint(job: Job, lag: SaveLag, write_s: float, now: float) -> bool:
     steps, seconds = job.spec.checkpoint.every_steps, job.spec.checkpoint.every_seconds
     intervals_s = [seconds] if isinstance(seconds, int | float) else []
     if "auto" in (steps, seconds):  # failures only shorten it
@@ -118,13 +121,13 @@ def _lacks_checkpoint(job: Job, lag: Lag, write_s: float, now: float) -> bool:
     return is_due and lag.idle_s > STORAGE_GRACE_S + WRITES * write_s
 
 
-def _describe(job: Job, late: dict[Tier, Lag]) -> str:
+def _describe(job: Job, late: dict[SaveTier, SaveLag]) -> str:
     text = f"the job has trained to step {job.step}, but its {' and its '.join(NAMES[tier] for tier in late)} are overdue"
-    if Tier.CHECKPOINTS in late or (losses := at_risk(job)) is None:
+    if SaveTier.CHECKPOINTS in late or (losses := estimate_work_at_risk(job)) is None:
         risk = f"If the nodes lose their memory, it repeats {(job.step or 0) - (job.stored_step or 0):,} steps"
     else:
-        what, loss = ("rank", losses[0]) if Tier.SNAPSHOTS in late else ("node", losses[1])
-        risk = f"If a {what} fails, it {loss_text(loss.steps, loss.seconds, loss.source, loss.shares_machine)}"
+        what, loss = ("rank", losses[0]) if SaveTier.SNAPSHOTS in late else ("node", losses[1])
+        risk = f"If a {what} fails, it {describe_lost_work(loss.steps, loss.seconds, loss.source, loss.shares_machine)}"
     cause = next((f"Last error: {lag.cause}" for lag in late.values() if lag.cause), "No error was reported")
-    where = "the storage" if Tier.CHECKPOINTS in late else "the network"
+    where = "the storage" if SaveTier.CHECKPOINTS in late else "the network"
     return f"{text}. {risk}. Check {where} and the nodes' shared memory. {cause}"

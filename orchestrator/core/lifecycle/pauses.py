@@ -1,7 +1,7 @@
 """Decides when a job has paused for so long that a person should look. PURE.
 
 A pause begins when a job recovers, becomes unreachable, or its coordinator reports ``LongPause``. It ends with the next step. Most last
-seconds, so only a long one gets an event of the server, which ``messages.about_job`` turns into a notice.
+seconds, so only a long one gets an event of the server, which ``messages.build_job_notifications`` turns into a notice.
 """
 
 from __future__ import annotations
@@ -9,43 +9,43 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.reasons import CONTROL, EventReason, Reason
-from orchestrator.core.actions import JobStep
-from orchestrator.core.model.entities import Event, Job, Pause
-from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.entities import Job, JobEvent, JobPause
+from orchestrator.core.model.states import DesiredJobState, JobState
 
 LONG_S = 600.0
 USUAL_FACTOR = 2.0  # times the longest harmless pause, so that an evaluation which repeats is reported only once
 BETWEEN_REPORTS_S = 3600.0
 
 
-def watch_pause(step: JobStep, now: float) -> JobStep:
+def watch_pause(step: JobUpdate, now: float) -> JobUpdate:
     """Return the step with the job's pause brought up to date, and with an event if that pause has just become long."""
     job = step.job
     if job.pause.since is None and not step.events and not _is_in_trouble(job):
         return step
-    pause, events = _followed(step, now), step.events
+    pause, events = _update_pause(step, now), step.events
     if pause.since is not None and _is_due(job, pause.since, pause.reported_at, now):
         text = f"KeepStep has seen no progress for {(now - pause.since) / 60:.0f} min. The job is {job.state} with the reason {job.reason}"
         pause = replace(pause, reported_at=now)
-        events = (*events, Event(job.id, now, str(EventReason.LONG_PAUSE), text, attempt=job.attempt))
+        events = (*events, JobEvent(job.id, now, str(EventReason.LONG_PAUSE), text, attempt=job.attempt))
     return step if pause == job.pause else replace(step, job=replace(job, pause=pause), events=events, changed=True)
 
 
-def is_long_pause(event: Event) -> bool:
+def is_long_pause(event: JobEvent) -> bool:
     """Return whether ``watch_pause`` made the event. A coordinator reports pauses of seconds, and quotes the script's stack."""
     return event.reason == EventReason.LONG_PAUSE and event.source == CONTROL
 
 
-def _followed(step: JobStep, now: float) -> Pause:
+def _update_pause(step: JobUpdate, now: float) -> JobPause:
     job, pause = step.job, step.job.pause
-    is_wanted = job.desired is Desired.RUN or job.reason == Reason.STORAGE_UNAVAILABLE  # a suspend may wait for it too
+    is_wanted = job.desired is DesiredJobState.RUN or job.reason == Reason.STORAGE_UNAVAILABLE  # a suspend may wait for it too
     if is_wanted and not job.state.final and job.reason != Reason.TAKEN_DOWN:
         counts_steps = job.state is JobState.RUNNING and job.step is not None  # otherwise nothing would show that the pause has ended
         if pause.since is not None and (_is_in_trouble(job) or (counts_steps and job.step == pause.step)):
             return replace(pause, step=job.step)  # a restore may set the step back
         if _is_in_trouble(job) or (counts_steps and any(event.reason == EventReason.LONG_PAUSE for event in step.events)):
-            return Pause(now, job.step, pause.reported_at)
-    return pause if pause.since is None else Pause(reported_at=pause.reported_at)
+            return JobPause(now, job.step, pause.reported_at)
+    return pause if pause.since is None else JobPause(reported_at=pause.reported_at)
 
 
 def _is_in_trouble(job: Job) -> bool:

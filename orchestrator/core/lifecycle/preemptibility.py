@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.reasons import WARNINGS, Affects, Reason
-from orchestrator.core.model.claims import Turn
+from keepstep.reasons import WARNINGS, Reason, WarningScope
+from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.entities import Attempt, Job
 from workers.contract.messages import GroupPhase, GroupReport
 
@@ -15,7 +15,7 @@ EXCUSED_S = 2 * 3600.0  # then it is preempted anyway, because a job can fake an
 BREAK_S = 2 * REFUSED_S  # without such trouble, before that time starts again
 
 
-def asks_again_at(turn: Turn) -> float:
+def asks_again_at(turn: SchedulingStatus) -> float:
     """Return when KeepStep may next ask a job to save and leave its nodes, in Unix seconds."""
     return (turn.stays_until or 0.0) - (0.0 if turn.held_since is None else REFUSED_S - HELD_REFUSED_S)
 
@@ -41,10 +41,10 @@ def _track_inability(job: Job, report: GroupReport, now: float) -> tuple[float, 
     return (known[0] if known and (has_waited or now - known[1] < BREAK_S) else now), now
 
 
-def next_turn(job: Job, attempt: Attempt, report: GroupReport, now: float) -> Turn:
+def update_scheduling_status(job: Job, attempt: Attempt, report: GroupReport, now: float) -> SchedulingStatus:
     """Return the job's ``turn`` after a report. Job and attempt know that report already."""
     turn = replace(job.turn, unable_to_save=_track_inability(job, report, now))
-    if any(WARNINGS.get(event.reason) is Affects.EVERY_RESUME for event in report.events):
+    if any(WARNINGS.get(event.reason) is WarningScope.EVERY_RESUME for event in report.events):
         turn = replace(turn, can_resume=False)
     if report.checkpoints:
         turn = replace(turn, save_s=report.checkpoints[-1].write_seconds)

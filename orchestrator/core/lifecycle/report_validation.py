@@ -17,31 +17,71 @@ from keepstep.protocol.notes import NOTE_REASONS
 from keepstep.protocol.sanitizing import sanitize
 from keepstep.reasons import EventReason, Reason
 from orchestrator.core.lifecycle.lost_attempts import REQUEUED
-from orchestrator.core.model.entities import Attempt, GroupView, Job, Presence
+from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Job
 from workers.contract.messages import CheckpointRecord, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome, RankReport
-from workers.policy.model.causes import Cause
+from workers.policy.model.causes import FailureCause
 
 T = TypeVar("T")
-Views = dict[tuple[str, int], GroupView]
+GroupViews = dict[tuple[str, int], GroupView]
 
 # A new reason that an agent or a coordinator gives must be added to one of these.
 EVENT_REASONS = NOTE_REASONS | {
-    EventReason.PACKAGE_CONFLICT, EventReason.FOLDERS_CLEANED, EventReason.SPEC_CHANGED,
-    EventReason.CHECKPOINT_COMMITTED, EventReason.CHECKPOINT_FAILED, EventReason.CHECKPOINT_UNVERIFIED, EventReason.COMPONENT_RESTARTED,
-    EventReason.CURVE_JUMPED, EventReason.ENDING, EventReason.FAILURE, EventReason.FINISHED_WITHOUT_PROGRESS, EventReason.LONG_PAUSE,
-    EventReason.MEMORY_NOT_LIMITED, EventReason.NODES_CHANGED, EventReason.NODES_CHANGING, EventReason.RECOVERED, EventReason.RESTORING,
-    EventReason.RESTORE_TESTED, EventReason.RETENTION_FAILED, EventReason.STATE_UNUSABLE,
-    EventReason.FILES_KEPT, EventReason.STARTED_OVER, Reason.NON_FINITE, Reason.STORAGE_UNAVAILABLE,
-    EventReason.RESUME_DIFFERS, EventReason.RESUME_UNVERIFIED, EventReason.RESUME_VERIFIED,
-    EventReason.DIVERGED, EventReason.REPLICAS_DIFFER,
-}  # fmt: skip
-OUTCOME_REASONS = frozenset({
-    Reason.AT_RUNG, Reason.BUDGET_SPENT, Reason.CANNOT_START, Reason.COMPLETED, Reason.INCOMPLETE, Reason.NODE_LOST, Reason.NON_FINITE,
-    Reason.NO_PROGRESS, Reason.NO_ROOM_FOR_CHECKPOINT, Reason.NO_VALID_CHECKPOINT, Reason.PREEMPTED, Reason.PROCESSES_STUCK,
-    Reason.START_TIMEOUT, Reason.STOPPED, Reason.STORAGE_REFUSED, Reason.STORAGE_UNAVAILABLE, Reason.TOO_FEW_NODES,
-    Reason.UNSUITED_CHECKPOINT, Reason.USER_ERROR, Reason.PROTECTION_TOO_LOW, Reason.INTERNAL_ERROR,
-})  # fmt: skip
-_CAUSES = frozenset(Cause)
+    EventReason.PACKAGE_CONFLICT,
+    EventReason.FOLDERS_CLEANED,
+    EventReason.SPEC_CHANGED,
+    EventReason.CHECKPOINT_COMMITTED,
+    EventReason.CHECKPOINT_FAILED,
+    EventReason.CHECKPOINT_UNVERIFIED,
+    EventReason.COMPONENT_RESTARTED,
+    EventReason.CURVE_JUMPED,
+    EventReason.ENDING,
+    EventReason.FAILURE,
+    EventReason.FINISHED_WITHOUT_PROGRESS,
+    EventReason.LONG_PAUSE,
+    EventReason.MEMORY_NOT_LIMITED,
+    EventReason.NODES_CHANGED,
+    EventReason.NODES_CHANGING,
+    EventReason.RECOVERED,
+    EventReason.RESTORING,
+    EventReason.RESTORE_TESTED,
+    EventReason.RETENTION_FAILED,
+    EventReason.STATE_UNUSABLE,
+    EventReason.FILES_KEPT,
+    EventReason.STARTED_OVER,
+    Reason.NON_FINITE,
+    Reason.STORAGE_UNAVAILABLE,
+    EventReason.RESUME_DIFFERS,
+    EventReason.RESUME_UNVERIFIED,
+    EventReason.RESUME_VERIFIED,
+    EventReason.DIVERGED,
+    EventReason.REPLICAS_DIFFER,
+}
+OUTCOME_REASONS = frozenset(
+    {
+        Reason.AT_RUNG,
+        Reason.BUDGET_SPENT,
+        Reason.CANNOT_START,
+        Reason.COMPLETED,
+        Reason.INCOMPLETE,
+        Reason.NODE_LOST,
+        Reason.NON_FINITE,
+        Reason.NO_PROGRESS,
+        Reason.NO_ROOM_FOR_CHECKPOINT,
+        Reason.NO_VALID_CHECKPOINT,
+        Reason.PREEMPTED,
+        Reason.PROCESSES_STUCK,
+        Reason.START_TIMEOUT,
+        Reason.STOPPED,
+        Reason.STORAGE_REFUSED,
+        Reason.STORAGE_UNAVAILABLE,
+        Reason.TOO_FEW_NODES,
+        Reason.UNSUITED_CHECKPOINT,
+        Reason.USER_ERROR,
+        Reason.PROTECTION_TOO_LOW,
+        Reason.INTERNAL_ERROR,
+    }
+)
+_CAUSES = frozenset(FailureCause)
 
 CLOCK_SKEW_S = 86_400.0  # the clocks of the server and a node disagree by less
 EVENT_BURST, EVENT_RATE = 2_000_000, 2_000  # characters that the events of an attempt may take: at once, and for each second of its age
@@ -50,13 +90,13 @@ _CHECKPOINT_PATH = r"(/checkpoints)?/\w[\w.-]{0,200}"
 
 
 def validate_views(
-    views: Views, jobs: Sequence[Job], attempts: Mapping[str, Attempt], folder_of: Callable[[Job], str], now: float
-) -> Views:
+    views: GroupViews, jobs: Sequence[Job], attempts: Mapping[str, Attempt], folder_of: Callable[[Job], str], now: float
+) -> GroupViews:
     """Return the views with only the valid parts of their reports. ``folder_of`` returns the URL of a job's folder."""
     by_id = {job.id: job for job in jobs}
     valid = dict(views)
     for key, view in views.items():
-        if view.presence is Presence.PRESENT:
+        if view.presence is GroupPresence.PRESENT:
             job = by_id[key[0]]
             valid[key] = _ReportValidator(job, attempts[job.id], folder_of(job), now).validate(view)
     return valid
@@ -64,12 +104,12 @@ def validate_views(
 
 def refuse_report(view: GroupView, problem: str) -> GroupView:
     """Treat a group as silent. The server can still end it, and bills it by its own clock."""
-    if view.presence is not Presence.PRESENT:
+    if view.presence is not GroupPresence.PRESENT:
         return view
-    return replace(view, presence=Presence.SILENT, report=None, problem=f"its report is invalid: {problem}", invalid=problem)
+    return replace(view, presence=GroupPresence.SILENT, report=None, problem=f"its report is invalid: {problem}", invalid=problem)
 
 
-def validate_answer(kind: Any, answer: object) -> Any:
+def validate_response(kind: Any, answer: object) -> Any:
     """Return a group's answer to a user's request as a ``kind``. Raises ValueError if any part of it is invalid."""
     valid, problems = sanitize(kind, answer, "the job's answer")
     if problems:

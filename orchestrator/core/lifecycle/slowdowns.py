@@ -11,7 +11,7 @@ from statistics import median
 
 from keepstep.common.formatting.units import format_duration
 from keepstep.reasons import EventReason
-from orchestrator.core.insights.bottleneck import Bottleneck, find_bottleneck, mean_step
+from orchestrator.core.insights.bottleneck import BottleneckVerdict, find_bottleneck, mean_step
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.node_history import SpeedSamples
@@ -46,7 +46,7 @@ def sample_speed(d: JobDecision, speed: SpeedSamples, ranks: Sequence[RankReport
     return _report_slowdown(d, replace(speed, trained_s=total.stepping_s, steps=total.steps, step_times=times, lost_s=lost_s), bottleneck)
 
 
-def _find_slow_node(bottleneck: Bottleneck, ranks: Sequence[RankReport], step_s: float) -> str | None:
+def _find_slow_node(bottleneck: BottleneckVerdict, ranks: Sequence[RankReport], step_s: float) -> str | None:
     """The verdict uses the means of several minutes. If the median step is faster, the delay was rare or is over."""
     slow = next((rank for rank in ranks if rank.rank == bottleneck.rank), None)
     if slow is None or (bottleneck.share or 0.0) < SLOW_SHARE:
@@ -63,7 +63,7 @@ def _count_loss(speed: SpeedSamples, node_id: str | None, share: float, seconds:
     return replace(speed, slow_node_id=speed.slow_node_id if lost_s else None, lost_s=lost_s)
 
 
-def _report_slowdown(d: JobDecision, speed: SpeedSamples, bottleneck: Bottleneck) -> SpeedSamples:
+def _report_slowdown(d: JobDecision, speed: SpeedSamples, bottleneck: BottleneckVerdict) -> SpeedSamples:
     """After a report, the slow steps are the usual ones. So the next report needs a recovery, or another fifth."""
     times, usual_s = speed.step_times, speed.usual_s
     if len(times) < ENOUGH_SAMPLES:

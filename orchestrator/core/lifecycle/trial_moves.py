@@ -17,12 +17,12 @@ from keepstep.reasons import EventReason
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.slowdowns import ENOUGH_SAMPLES, NOISE_SHARE, sample_speed, tolerated_loss_s
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.node_history import Crash, MoveResult, NodeHistory, SpeedSamples, TrialMove
+from orchestrator.core.model.node_history import CrashRecord, MoveResult, NodeHistory, SpeedSamples, TrialMove
 from orchestrator.core.nodes.records import DAY
 from orchestrator.core.nodes.suspects import HOUR, STRIKE_LIFE_S, gives_strike
 from workers.contract.messages import FailureClass, GroupPhase, GroupReport, Incident, NodePlace
 from workers.policy.diagnosis.protection import SNAPSHOTS
-from workers.policy.model.causes import Cause
+from workers.policy.model.causes import FailureCause
 
 CRASHES = 3  # on one node, and so many times as many as on any other
 RETURNED_CRASHES = 2  # on its successor; one may be chance
@@ -32,10 +32,10 @@ MIN_PROOF_S = 60.0
 LONG_WAIT_S = 600.0  # of slow training; a free node is warm sooner
 REST_S = DAY  # after a move that did not help
 
-Places = Mapping[int, NodePlace]  # by rank
+NodesByRank = Mapping[int, NodePlace]  # by rank
 
 
-def find_unwanted(job: Job, attempt: Attempt, now: float) -> int | None:
+def find_unwanted_node(job: Job, attempt: Attempt, now: float) -> int | None:
     """Return the index of the node that the job wants to leave."""
     history = job.turn.node_history
     if history.move is None or history.move.successor is not None:
@@ -90,7 +90,7 @@ def _forget_speed(d: JobDecision, history: NodeHistory, ranks: int) -> NodeHisto
 def _is_crash(incident: Incident) -> bool:
     if incident.blamed_rank is None or incident.number:
         return False
-    if incident.cause == Cause.HANG:  # those of the infrastructure come from a SIGSTOP or a drill
+    if incident.cause == FailureCause.HANG:  # those of the infrastructure come from a SIGSTOP or a drill
         return incident.kind is FailureClass.UNKNOWN
     return gives_strike(incident)
 
@@ -99,7 +99,7 @@ def _add_crashes(d: JobDecision, history: NodeHistory, incidents: Sequence[Incid
     """Count an incident once it is closed, because its blame may change until then. Those that one recovery closes count once."""
     closed = (one for one in incidents if one.recovered_at is not None and one.key > history.incidents_seen)
     new = list(filter(_is_crash, closed))
-    added = {one.recovered_at: Crash(one.blamed_node, d.now, _trained_s(d)) for one in new if one.blamed_node}
+    added = {one.recovered_at: CrashRecord(one.blamed_node, d.now, _trained_s(d)) for one in new if one.blamed_node}
     crashes = tuple(crash for crash in (*history.crashes, *added.values()) if d.now - crash.at < STRIKE_LIFE_S)
     return replace(history, crashes=crashes[-KEPT_CRASHES:], incidents_seen=max((one.key for one in new), default=history.incidents_seen))
 
@@ -107,7 +107,7 @@ def _add_crashes(d: JobDecision, history: NodeHistory, incidents: Sequence[Incid
 # before the move
 
 
-def _move_for_crashes(d: JobDecision, history: NodeHistory, places: Places) -> TrialMove | None:
+def _move_for_crashes(d: JobDecision, history: NodeHistory, places: NodesByRank) -> TrialMove | None:
     move = history.move
     if len(history.crashes) < CRASHES or (move and not move.successor and not move.is_for_speed):
         return None
@@ -121,7 +121,7 @@ def _move_for_crashes(d: JobDecision, history: NodeHistory, places: Places) -> T
     return TrialMove(places[rank], rank, max(MIN_PROOF_S, PROOF_GAPS * longest_gap_s))
 
 
-def _move_for_speed(d: JobDecision, history: NodeHistory, places: Places) -> TrialMove | None:
+def _move_for_speed(d: JobDecision, history: NodeHistory, places: NodesByRank) -> TrialMove | None:
     speed, move = history.speed, history.move
     if speed.lost_s < tolerated_loss_s(d.job) or (move and (move.is_for_speed or not move.successor)):
         return None
@@ -133,7 +133,7 @@ def _move_for_speed(d: JobDecision, history: NodeHistory, places: Places) -> Tri
     return TrialMove(places[rank], rank, 2 * speed.lost_s, slow_step_s=speed.step_times[-1], trained_s=_trained_s(d))
 
 
-def _find_rank(places: Places, node_id: str | None) -> int | None:
+def _find_rank(places: NodesByRank, node_id: str | None) -> int | None:
     return next((rank for rank, place in places.items() if place.node_id == node_id), None)
 
 
@@ -146,7 +146,7 @@ def _announce(d: JobDecision, trouble: str) -> None:
     d.tell(EventReason.NODES_CHANGING, f"{trouble}. The job tries another node {when} one is free, and trains on until then")
 
 
-def _await_move(d: JobDecision, history: NodeHistory, move: TrialMove, places: Places) -> NodeHistory:
+def _await_move(d: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank) -> NodeHistory:
     """Notice that the job has left the node, or that the trouble has ended there."""
     if _find_rank(places, move.node.node_id) is None:
         history = replace(history, crashes=(), speed=replace(history.speed, step_times=(), slow_node_id=None, lost_s=0.0))
@@ -183,7 +183,7 @@ def _has_proof(d: JobDecision, history: NodeHistory, move: TrialMove) -> bool:
     return _trained_s(d) - max([move.trained_s, *(crash.trained_s for crash in history.crashes)]) >= move.proof_s
 
 
-def _judge_move(d: JobDecision, history: NodeHistory, move: TrialMove, places: Places) -> NodeHistory:
+def _judge_move(d: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank) -> NodeHistory:
     old, new, speed = move.node, move.successor, history.speed
     assert new is not None
     if _find_rank(places, old.node_id) is not None:  # it is back, so its health says nothing against that node

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.protocol.protection import ProtectionLevel
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Attempt, Job
 
 
@@ -20,7 +20,7 @@ def _restores(job: Job, attempt: Attempt) -> bool:
     return has_snapshots or job.stored_step is not None or any(rank.restored is not None for rank in attempt.ranks)
 
 
-def with_lost_work(step: JobStep) -> JobStep:
+def with_lost_work(step: JobUpdate) -> JobUpdate:
     """Count the unsaved steps of a job that has just failed as lost: in its ledger, and in the incident that ended it."""
     job, attempt = step.job, step.attempt
     if attempt is None or not _restores(job, attempt):

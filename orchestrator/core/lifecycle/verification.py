@@ -11,7 +11,7 @@ from dataclasses import replace
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.model.states import Desired
+from orchestrator.core.model.states import DesiredJobState
 from workers.contract.messages import FollowUp, GroupReport, Incident, Outcome, ResumeResult
 from workers.policy.model.group import KEPT_INCIDENTS
 
@@ -38,7 +38,7 @@ def give_up_verdicts(d: JobDecision) -> None:
 def pause_if_differs(d: JobDecision, report: GroupReport) -> None:
     """Suspend the job as its user would, if its spec asks for that."""
     job = d.job
-    if job.spec.restart.verification != "pause" or job.spec.trial or job.desired is not Desired.RUN:
+    if job.spec.restart.verification != "pause" or job.spec.trial or job.desired is not DesiredJobState.RUN:
         return
     if job.paused_attempt == report.attempt or report.outcome in (Outcome.SUCCEEDED, Outcome.FAILED):
         return
@@ -46,7 +46,7 @@ def pause_if_differs(d: JobDecision, report: GroupReport) -> None:
     if job.paused_attempt == report.attempt - 1:
         generations.discard(d.attempt.first_generation)  # the user asked for this resume, and knew that it may differ
     if generations:
-        d.learn(desired=Desired.SUSPEND, paused_attempt=report.attempt)
+        d.learn(desired=DesiredJobState.SUSPEND, paused_attempt=report.attempt)
 
 
 def _awaits_verdict(incident: Incident) -> bool:

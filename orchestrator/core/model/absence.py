@@ -12,7 +12,7 @@ from enum import StrEnum
 from workers.policy.membership.lost_nodes import RANKS_END_S
 
 
-class Missing(StrEnum):
+class AbsenceKind(StrEnum):
     """What Ray no longer has."""
 
     GROUP = "group"  # all its nodes are present
@@ -23,19 +23,19 @@ class Missing(StrEnum):
 
 # Seconds after which no rank can still be alive.
 OVER_AFTER_S = {
-    Missing.GROUP: 3.0,
-    Missing.LOCAL_RAY: 3.0,
-    Missing.NODE: RANKS_END_S,
+    AbsenceKind.GROUP: 3.0,
+    AbsenceKind.LOCAL_RAY: 3.0,
+    AbsenceKind.NODE: RANKS_END_S,
     # A coordinator may keep leading until its raylet ends, 60 s after Ray's control service has gone.
-    Missing.RAY: 75.0,
+    AbsenceKind.RAY: 75.0,
 }
 
 
 @dataclass(frozen=True)
-class Absence:
+class GroupAbsence:
     """``for_s``: how long this server has observed the absence without interruption."""
 
-    missing: Missing
+    missing: AbsenceKind
     for_s: float = 0.0
 
     @property
@@ -46,4 +46,4 @@ class Absence:
     @property
     def out_of_reach(self) -> bool:
         """Whether ranks may still run on machines that KeepStep cannot reach."""
-        return self.missing in (Missing.NODE, Missing.RAY)
+        return self.missing in (AbsenceKind.NODE, AbsenceKind.RAY)

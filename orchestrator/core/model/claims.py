@@ -9,7 +9,7 @@ from orchestrator.core.model.node_history import NodeHistory
 from workers.contract.messages import Incident, NodePlace
 
 
-class Remedy(StrEnum):
+class EvictionKind(StrEnum):
     """How a job makes room for another one, the cheapest first."""
 
     SPARE = "spare"  # it gives up idle spares
@@ -19,24 +19,24 @@ class Remedy(StrEnum):
 
 
 @dataclass(frozen=True)
-class Eviction:
+class PlannedEviction:
     """The victim's ``attempt`` leaves ``nodes``. In a move, it gets the nodes ``to``."""
 
     job_id: str
     attempt: int
-    remedy: Remedy
+    remedy: EvictionKind
     nodes: tuple[str, ...]
     to: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
-class Claim:
+class CapacityClaim:
     """Room that belongs to a waiting job. Its victims begin to leave at ``due_at``.
 
     The claim is the only record of a preemption. Victims follow it, so a server may die at any point."""
 
     nodes: tuple[str, ...]
-    evictions: tuple[Eviction, ...]
+    evictions: tuple[PlannedEviction, ...]
     due_at: float
     binds: bool = True  # False while a victim is in its minimum run. Until then, each pass plans it again
 
@@ -81,10 +81,10 @@ class CopySite:
 
 
 @dataclass(frozen=True)
-class Turn:
+class SchedulingStatus:
     """A job's state in the scheduler."""
 
-    claim: Claim | None = None
+    claim: CapacityClaim | None = None
     can_resume: bool | None = None  # True: it has shown that. False: a warning puts it in doubt
     elastic: bool | None = None  # its script allows another number of ranks; None: it has not trained yet
     save_s: float = 0.0  # for its newest checkpoint

@@ -32,7 +32,7 @@ class CostLimit:
 
 
 @dataclass(frozen=True)
-class Spending:
+class CurrentSpending:
     """``stopping``: what the running jobs will spend until they have paused. ``missing``: prices that their nodes lack."""
 
     spent: float
@@ -41,7 +41,7 @@ class Spending:
     missing: frozenset[str] = frozenset()
 
 
-def judged(limit: CostLimit, spending: Spending) -> CostLimit:
+def evaluate_limit(limit: CostLimit, spending: CurrentSpending) -> CostLimit:
     coming = spending.spent + spending.stopping
     return replace(
         limit,

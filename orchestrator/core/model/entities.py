@@ -7,16 +7,16 @@ from enum import StrEnum
 from typing import Literal
 
 from keepstep.reasons import CONTROL
-from orchestrator.core.model.absence import Absence
-from orchestrator.core.model.claims import CopySite, Turn
+from orchestrator.core.model.absence import GroupAbsence
+from orchestrator.core.model.claims import CopySite, SchedulingStatus
 from orchestrator.core.model.cost_limits import CostLimit
-from orchestrator.core.model.experiment_state import SetState
-from orchestrator.core.model.node_labels import GPU_TYPE, label
-from orchestrator.core.model.pace import Pace
-from orchestrator.core.model.periods import Meter, Waits
+from orchestrator.core.model.experiment_state import ExperimentState
+from orchestrator.core.model.node_labels import GPU_TYPE, get_label
+from orchestrator.core.model.pace import JobPace
+from orchestrator.core.model.periods import AttemptMeter, WaitTimes
 from orchestrator.core.model.projects import DEFAULT_PROJECT
-from orchestrator.core.model.states import AttemptState, Desired, JobState
-from orchestrator.core.model.workloads import Rules
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.messages import CheckpointRecord, Failure, GroupReport, Incident, NodePlace, Origin, Outcome, RankReport, SaveProgress
 from workers.contract.protection import ProtectionState
@@ -25,7 +25,7 @@ IdleGpus = dict[str, list[int]]  # node id -> numbers of the GPUs that a job lea
 
 
 @dataclass(frozen=True)
-class Chain:
+class JobDependencies:
     """``awaits``: ids of the jobs in ``after`` that have not ended. ``winners``: for each sweep among the others, its best member."""
 
     awaits: tuple[str, ...] = ()
@@ -33,7 +33,7 @@ class Chain:
 
 
 @dataclass(frozen=True)
-class Parent:
+class AwaitedJob:
     """A job that another one awaits. ``winner``: id of a sweep's best member."""
 
     name: str
@@ -42,7 +42,7 @@ class Parent:
 
 
 @dataclass(frozen=True)
-class Pause:
+class JobPause:
     """Since when a job has stood at ``step``; None: it does not pause. ``reported_at``: of its last long pause. See ``pauses``."""
 
     since: float | None = None
@@ -50,14 +50,14 @@ class Pause:
     reported_at: float | None = None
 
 
-class Tier(StrEnum):
+class SaveTier(StrEnum):
     SNAPSHOTS = "snapshots"
     PEERS = "peers"
     CHECKPOINTS = "checkpoints"
 
 
 @dataclass(frozen=True)
-class Lag:
+class SaveLag:
     """What has happened since one tier got ``saved_step``. Seconds are training time."""
 
     saved_step: int = 0
@@ -71,17 +71,17 @@ class Lag:
 
 
 @dataclass(frozen=True)
-class Backlog:
+class SaveBacklog:
     """How far saving is behind training, as of ``step``. ``write_s``: of the slowest checkpoint. See ``overdue_saves``."""
 
-    lags: dict[Tier, Lag] = field(default_factory=dict)
+    lags: dict[SaveTier, SaveLag] = field(default_factory=dict)
     step: int | None = None
     write_s: float = 0.0
     overdue_since: float | None = None
 
     @property
     def lacks_checkpoints(self) -> bool:
-        return self.lags.get(Tier.CHECKPOINTS, Lag()).is_overdue
+        return self.lags.get(SaveTier.CHECKPOINTS, SaveLag()).is_overdue
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ class Job:
     message: str
     created_at: float
     version: int = 1
-    desired: Desired = Desired.RUN
+    desired: DesiredJobState = DesiredJobState.RUN
     grace_s: float | None = None  # from the cancel request; None: the spec's
     forced: bool = False  # the cancel request skips the final checkpoint
     suspended_by: str | None = None  # the operator whose suspension only operators may end; it outlasts a cancel
@@ -123,22 +123,22 @@ class Job:
     stalled: int = 0  # attempts lost in a row without a new best step
     open_incidents: tuple[Incident, ...] = ()  # oldest first; the next attempt that trains closes them
     unreachable_since: float | None = None
-    pause: Pause = Pause()
-    backlog: Backlog = field(default_factory=Backlog)
+    pause: JobPause = JobPause()
+    backlog: SaveBacklog = field(default_factory=SaveBacklog)
     started_at: float | None = None  # first time RUNNING, or when its ranks began if they ended before
     ended_at: float | None = None
     saving: SaveProgress | None = None  # the checkpoint that is being written
-    pace: Pace = field(default_factory=Pace)
+    pace: JobPace = field(default_factory=JobPace)
     estimated_start_at: float | None = None  # valid while it waits for room
     look_again_at: float | None = None  # when the reconciler must decide again even if nothing changes
-    waits: Waits = field(default_factory=Waits)  # since its submit, without the current one
+    waits: WaitTimes = field(default_factory=WaitTimes)  # since its submit, without the current one
     project: str = DEFAULT_PROJECT
     user: str = "admin"  # who submitted it
     chosen: tuple[str, ...] = ()  # dotted names of the spec's fields that the server chose
-    turn: Turn = field(default_factory=Turn)
-    chain: Chain = field(default_factory=Chain)
+    turn: SchedulingStatus = field(default_factory=SchedulingStatus)
+    chain: JobDependencies = field(default_factory=JobDependencies)
     cost_limit: CostLimit | None = None
-    set_state: SetState | None = None  # None unless it is a sweep or a study
+    set_state: ExperimentState | None = None  # None unless it is a sweep or a study
     member_of: str = ""  # id of its set
     stop_at: int | None = None  # the step of its next rung; for a trial, the one by which it had reached its target
     message_source: str = CONTROL  # as for an event
@@ -161,7 +161,7 @@ class Job:
 
     @property
     def is_paused_by_verification(self) -> bool:
-        return self.desired is Desired.SUSPEND and self.paused_attempt == self.attempt
+        return self.desired is DesiredJobState.SUSPEND and self.paused_attempt == self.attempt
 
     @property
     def preemptible(self) -> bool:
@@ -185,8 +185,8 @@ class Job:
         return self.checkpoint_step if self.checkpoint_step is not None or self.origin is None else self.origin.step
 
 
-def trains(job: Job) -> bool:
-    return job.state is JobState.RUNNING and job.desired is Desired.RUN and job.unreachable_since is None
+def is_training(job: Job) -> bool:
+    return job.state is JobState.RUNNING and job.desired is DesiredJobState.RUN and job.unreachable_since is None
 
 
 @dataclass(frozen=True)
@@ -226,17 +226,17 @@ class Attempt:
     started_at: float | None = None
     ended_at: float | None = None
     nodes_added: int = 0  # after its start, as replacements, spares and copy holders
-    meter: Meter | None = None
+    meter: AttemptMeter | None = None
     intake: ReportIntake = ReportIntake()
 
     @property
-    def all_left(self) -> bool:
+    def have_all_ranks_succeeded(self) -> bool:
         """Whether every training rank has exited with code 0. The last checkpoint and the outcome follow."""
         return {rank.exit_code for rank in self.ranks if not rank.serves} == {0}
 
 
 @dataclass(frozen=True)
-class Checkpoint(CheckpointRecord):
+class TrackedCheckpoint(CheckpointRecord):
     """A committed checkpoint, with the result of its last verification."""
 
     verified_at: float | None = None
@@ -245,7 +245,7 @@ class Checkpoint(CheckpointRecord):
 
 
 @dataclass(frozen=True)
-class Event:
+class JobEvent:
     """One line of a job's history. ``source`` and ``source_seq``, such as ("attempt-2", n), identify it, so that none is stored twice."""
 
     job_id: str
@@ -311,10 +311,10 @@ class Node:
 
     @property
     def gpu_type(self) -> str | None:
-        return (label(self.labels, GPU_TYPE) or None) if self.gpus else None
+        return (get_label(self.labels, GPU_TYPE) or None) if self.gpus else None
 
 
-class Presence(StrEnum):
+class GroupPresence(StrEnum):
     """Whether a group exists in Ray and answers."""
 
     ABSENT = "ABSENT"  # Ray answered that it has neither the coordinator nor the placement group
@@ -331,17 +331,17 @@ class GroupView:
     the attempt in its current state, not counting times when Ray did not answer.
     """
 
-    presence: Presence
+    presence: GroupPresence
     report: GroupReport | None = None
     problem: str | None = None
-    absence: Absence | None = None
+    absence: GroupAbsence | None = None
     in_state_s: float = 0.0
     watched_s: float = 0.0  # how long this server has observed the group without a break
     invalid: str | None = None  # why its report, or a part of it, was left out
 
 
 @dataclass(frozen=True)
-class World:
+class ClusterView:
     """Everything that a plan is based on."""
 
     jobs: tuple[Job, ...]  # those that are not final, or whose attempt has not ENDED
@@ -359,6 +359,6 @@ class World:
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
     memory_percent: dict[str, float] = field(default_factory=dict)  # in use, by the name of each node whose monitor says so
     warm_nodes: dict[str, list[str]] = field(default_factory=dict)  # job id -> ids of the free nodes that are ready to take over
-    rules: Rules = field(default_factory=Rules)
+    rules: SchedulerConfig = field(default_factory=SchedulerConfig)
     sets: dict[str, Job] = field(default_factory=dict)  # sweeps and studies that have not ended; they are not in ``jobs``
-    parents: dict[str, Parent] = field(default_factory=dict)  # that ``jobs`` await
+    parents: dict[str, AwaitedJob] = field(default_factory=dict)  # that ``jobs`` await

@@ -11,7 +11,7 @@ from workers.contract.messages import NodePlace
 
 
 @dataclass(frozen=True)
-class Crash:
+class CrashRecord:
     node_id: str
     at: float
     trained_s: float
@@ -59,7 +59,7 @@ class MoveResult:
 
 @dataclass(frozen=True)
 class NodeHistory:
-    crashes: tuple[Crash, ...] = ()
+    crashes: tuple[CrashRecord, ...] = ()
     incidents_seen: tuple[int, int, int] = (0, 0, 0)  # key of the newest one in ``crashes``
     speed: SpeedSamples = SpeedSamples()
     move: TrialMove | None = None

@@ -12,16 +12,16 @@ GPU_TYPE = "gpu_type"  # an operator's label, which wins over Ray's
 RAY_GPU_TYPE = "ray.io/accelerator-type"  # Ray's name for the GPUs that it finds
 BRANDS = frozenset({"nvidia", "tesla", "geforce", "amd", "instinct"})  # Ray drops some of them from its names
 
-Labels = Mapping[str, str]
+NodeLabels = Mapping[str, str]
 
 
-def label(labels: Labels, name: str) -> str:
+def get_label(labels: NodeLabels, name: str) -> str:
     """Return the value of a node's label; empty if it has none."""
     return labels.get(name) or (labels.get(RAY_GPU_TYPE, "") if name == GPU_TYPE else "")
 
 
 @lru_cache(maxsize=4096)
-def names_gpu(wanted: str, reported: str) -> bool:
+def matches_gpu_type(wanted: str, reported: str) -> bool:
     """Return whether each word of ``wanted`` is a whole word of ``reported``, in any case. RTX4090 also names RTX 4090."""
     asked, found = set(_words(wanted)), _words(reported)
     return (asked - BRANDS or asked) <= {*found, *map("".join, pairwise(found))}
@@ -32,7 +32,7 @@ def _words(name: str) -> list[str]:
 
 
 @dataclass(frozen=True)
-class Selector:
+class NodeSelector:
     """A node must have one of ``gpu_types``, if any are given, and one of the values of each entry in ``labels``. All nodes of the job must
     agree in the labels ``same``."""
 
@@ -49,25 +49,25 @@ class Selector:
         if any(name == other and value not in values for other, values in self.labels):
             return False
         if name == GPU_TYPE:  # GPUs of unknown type count as one type
-            return not self.gpu_types or any(names_gpu(wanted, value) for wanted in self.gpu_types)
+            return not self.gpu_types or any(matches_gpu_type(wanted, value) for wanted in self.gpu_types)
         return bool(value) or name not in self.same
 
     def allows_gpu(self, gpu_type: str) -> bool:
         return self.allows(GPU_TYPE, gpu_type)
 
-    def accepts(self, labels: Labels) -> bool:
-        return all(self.allows(name, label(labels, name)) for name in self.names)
+    def accepts(self, labels: NodeLabels) -> bool:
+        return all(self.allows(name, get_label(labels, name)) for name in self.names)
 
-    def beside(self, held: Sequence[Labels]) -> Selector:
+    def beside(self, held: Sequence[NodeLabels]) -> NodeSelector:
         """Return the selector for more nodes of a job that holds nodes with these labels."""
-        agreed = tuple((name, frozenset(label(labels, name) for labels in held)) for name in self.same if held)
+        agreed = tuple((name, frozenset(get_label(labels, name) for labels in held)) for name in self.same if held)
         return replace(self, labels=self.labels + agreed)
 
-    def only(self, gpu_types: frozenset[str]) -> Selector:
+    def only(self, gpu_types: frozenset[str]) -> NodeSelector:
         """Return the selector for those of its nodes that report one of these types."""
         return replace(self, labels=(*self.labels, (GPU_TYPE, gpu_types)))
 
-    def choices(self) -> tuple[Selector, ...]:
+    def choices(self) -> tuple[NodeSelector, ...]:
         """Return the selectors to try in turn. Even a job that may mix GPU types prefers one, because its slowest GPU sets the pace."""
         return (replace(self, same=(*self.same, GPU_TYPE)), self) if self.gpu_types and GPU_TYPE not in self.same else (self,)
 

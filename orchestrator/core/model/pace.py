@@ -19,18 +19,18 @@ INTERRUPTED = (Bucket.RECOVERY, Bucket.REPEATED_STEPS, Bucket.MOVING)
 
 
 @dataclass(frozen=True)
-class Progress:
+class ProgressTotals:
     steps: float = 0.0
     stepping_s: float = 0.0
     pausing_s: float = 0.0
     interrupted_s: float = 0.0
 
-    def plus(self, other: Progress, weight: float = 1.0) -> Progress:
-        return Progress(*(own + weight * added for own, added in zip(astuple(self), astuple(other), strict=True)))
+    def plus(self, other: ProgressTotals, weight: float = 1.0) -> ProgressTotals:
+        return ProgressTotals(*(own + weight * added for own, added in zip(astuple(self), astuple(other), strict=True)))
 
 
 @dataclass(frozen=True)
-class Behind:
+class SnapshotLag:
     """By how many steps the state lags that survives the loss of a rank, and of a node. None: the nodes' memory has no such state."""
 
     in_memory: int | None
@@ -38,7 +38,7 @@ class Behind:
     shares_machine: bool = False  # one machine has most of the nodes, so ``on_peers`` does not hold for its loss
 
     @classmethod
-    def of(cls, ranks: Sequence[RankReport]) -> Behind | None:
+    def of(cls, ranks: Sequence[RankReport]) -> SnapshotLag | None:
         """Return None unless all nodes report it. Each one counts from its own step, because their reports differ in age."""
         nodes = [rank.safe for rank in ranks if rank.safe]
         if not nodes or len(nodes) < len({rank.node_index for rank in ranks}):
@@ -56,16 +56,16 @@ class Behind:
 
 
 @dataclass(frozen=True)
-class Pace:
+class JobPace:
     """``total``: over the whole job. ``recent``: the same with less weight on old steps. ``counted``: the part from ``attempt``."""
 
-    total: Progress = Progress()
-    recent: Progress = Progress()
-    counted: Progress = Progress()
+    total: ProgressTotals = ProgressTotals()
+    recent: ProgressTotals = ProgressTotals()
+    counted: ProgressTotals = ProgressTotals()
     attempt: int = 0
     ranks: int = 0
     opened_at: float = 0.0  # of the counted timesheet; a coordinator that finds no saved state opens a new one
-    behind: Behind | None = None
+    behind: SnapshotLag | None = None
     counted_step: int | None = None  # for a script that reports no steps; see ``workers.policy.model.group_state.StepProgress``
 
     @property
@@ -84,14 +84,14 @@ class Pace:
         undisturbed_s = steps * (recent.stepping_s / recent.steps + total.pausing_s / total.steps)
         return undisturbed_s * (1 + total.interrupted_s / max(total.stepping_s + total.pausing_s, SAMPLE * undisturbed_s))
 
-    def after(self, attempt: int, ranks: int, sheet: Timesheet) -> Pace:
+    def after(self, attempt: int, ranks: int, sheet: Timesheet) -> JobPace:
         """Return the pace with what is new in ``sheet``."""
         seconds = (sum(sheet.settled.get(bucket, 0.0) for bucket in buckets) for buckets in (STEPPING, PAUSING, INTERRUPTED))
-        counted = Progress(max(0, sheet.steps - 1), *seconds)  # the first step has its own bucket
+        counted = ProgressTotals(max(0, sheet.steps - 1), *seconds)  # the first step has its own bucket
         counted = replace(counted, interrupted_s=counted.interrupted_s - sheet.drill_s)  # drills predict no failures
         new = counted.plus(self.counted, -1.0) if (attempt, sheet.opened_at) == (self.attempt, self.opened_at) else counted
         if new.steps < 0 or new.stepping_s < 0:  # a new coordinator has not caught up yet
             return self
         ranks = ranks if new.steps else self.ranks  # reports are incomplete during a recovery
         weight = 0.5 ** (new.stepping_s / HALF_LIFE_S) if ranks == self.ranks else RESIZED
-        return Pace(self.total.plus(new), new.plus(self.recent, weight), counted, attempt, ranks, sheet.opened_at)
+        return JobPace(self.total.plus(new), new.plus(self.recent, weight), counted, attempt, ranks, sheet.opened_at)

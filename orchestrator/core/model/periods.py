@@ -3,7 +3,7 @@
 Invariants
 - Periods follow each other without gaps, and the buckets of each add up to its length.
 - A period has one set of nodes and lies within one UTC hour. So it has one price and belongs to one day.
-- A closed period never changes. Later corrections go into the open ones. The one exception is ``write_off``, when a job fails.
+- A closed period never changes. Later corrections go into the open ones. The one exception is ``write_off_steps``, when a job fails.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from workers.contract.timesheet import Bucket, Timesheet
 HOUR = 3600.0
 STEPPING = (Bucket.PRODUCTIVE, Bucket.DATA_WAIT, Bucket.COMMUNICATION, Bucket.CHECKPOINT, Bucket.BETWEEN_STEPS)  # the time of new steps
 TINY_S = 1e-5  # above the rounding error of Unix times
-Buckets = dict[Bucket, float]
+BucketAmounts = dict[Bucket, float]
 
 
 @dataclass(frozen=True)
-class Share:
+class HardwareShare:
     """The GPUs and cores that an attempt holds on all nodes with the same ``labels``.
 
     ``booked_as``: they do not train, so their cost goes into this bucket, whatever the job does meanwhile."""
@@ -33,32 +33,32 @@ class Share:
 
 
 @dataclass(frozen=True)
-class Period:
+class LedgerPeriod:
     """``start``: the attempt's creation time plus all earlier periods, in Unix seconds. ``steps``: new steps."""
 
     number: int
     start: float
-    shares: tuple[Share, ...]
+    shares: tuple[HardwareShare, ...]
     seconds: float = 0.0
-    buckets: Buckets = field(default_factory=dict)
+    buckets: BucketAmounts = field(default_factory=dict)
     steps: float = 0.0
 
     @property
     def end(self) -> float:
         return self.start + self.seconds
 
-    def following(self, shares: tuple[Share, ...]) -> Period:
-        return Period(self.number + 1, self.end, shares)
+    def following(self, shares: tuple[HardwareShare, ...]) -> LedgerPeriod:
+        return LedgerPeriod(self.number + 1, self.end, shares)
 
 
 @dataclass(frozen=True)
-class Meter:
+class AttemptMeter:
     """What is booked for an attempt. Its time consists of ``lead_in``, ``sheet`` and ``unreported_s``, in that order."""
 
     read_at: float  # on the server's clock
-    open: tuple[Period, ...]  # never empty
-    closed: Buckets = field(default_factory=dict)  # the sum of all closed periods
-    lead_in: Buckets = field(default_factory=dict)
+    open: tuple[LedgerPeriod, ...]  # never empty
+    closed: BucketAmounts = field(default_factory=dict)  # the sum of all closed periods
+    lead_in: BucketAmounts = field(default_factory=dict)
     sheet: Timesheet | None = None
     unreported_s: float = 0.0
     steps: int = 0  # the timesheet's count up to which steps are in periods
@@ -77,7 +77,7 @@ class Meter:
 
 
 @dataclass(frozen=True)
-class Waits:
+class WaitTimes:
     """Seconds in which a job held no nodes."""
 
     queued_s: float = 0.0
@@ -89,8 +89,8 @@ class Waits:
         return self.queued_s + self.suspended_s + self.awaited_s
 
 
-def added(*parts: Mapping[Bucket, float]) -> Buckets:
-    total: Buckets = {}
+def add_buckets(*parts: Mapping[Bucket, float]) -> BucketAmounts:
+    total: BucketAmounts = {}
     for part in parts:
         for bucket, amount in part.items():
             if amount > 0:
@@ -98,16 +98,16 @@ def added(*parts: Mapping[Bucket, float]) -> Buckets:
     return total
 
 
-def without(whole: Buckets, part: Buckets) -> Buckets:
+def subtract_buckets(whole: BucketAmounts, part: BucketAmounts) -> BucketAmounts:
     """Subtract ``part``, but not below zero."""
     return {bucket: left for bucket, amount in whole.items() if (left := amount - part.get(bucket, 0.0)) > 0}
 
 
-def scaled(buckets: Buckets, factor: float) -> Buckets:
+def scale_buckets(buckets: BucketAmounts, factor: float) -> BucketAmounts:
     return {bucket: amount * factor for bucket, amount in buckets.items()}
 
 
-def stretch(periods: Sequence[Period], end: float, new_steps: int) -> list[Period]:
+def stretch_periods(periods: Sequence[LedgerPeriod], end: float, new_steps: int) -> list[LedgerPeriod]:
     """Lengthen or shorten ``periods`` so that they reach ``end`` (Unix seconds). ``new_steps`` are spread over the added time."""
     result = [period for period in periods if period.start <= end + TINY_S] or [periods[0]]
     steps = new_steps + sum(period.steps for period in periods[len(result) :])
@@ -115,52 +115,54 @@ def stretch(periods: Sequence[Period], end: float, new_steps: int) -> list[Perio
     while (hour := ((last.start + TINY_S) // HOUR + 1) * HOUR) < end - TINY_S:
         part = steps * (hour - last.end) / (end - last.end)
         result.append(replace(last, seconds=hour - last.start, steps=last.steps + part))
-        last, steps = Period(last.number + 1, hour, last.shares), steps - part
+        last, steps = LedgerPeriod(last.number + 1, hour, last.shares), steps - part
     return [*result, replace(last, seconds=max(0.0, end - last.start), steps=last.steps + steps)]
 
 
-def fill(periods: Sequence[Period], settled: Buckets, settled_until: float, guesses: Sequence[tuple[Bucket, float]]) -> list[Period]:
+def fill_periods(
+    periods: Sequence[LedgerPeriod], settled: BucketAmounts, settled_until: float, guesses: Sequence[tuple[Bucket, float]]
+) -> list[LedgerPeriod]:
     """Spread ``settled`` over the time up to ``settled_until``. ``guesses``: the (bucket, seconds) that follow, in order.
 
     Each period keeps the seconds that it already has, as far as they are settled. New seconds are spread evenly.
     """
-    rooms = [overlap(period.start, period.end, period.start, settled_until) for period in periods]
+    rooms = [overlap_s(period.start, period.end, period.start, settled_until) for period in periods]
     kept = []
     for period, room in zip(periods, rooms, strict=True):
         own = {bucket: min(amount, settled.get(bucket, 0.0)) for bucket, amount in period.buckets.items()}
         total = sum(own.values())
-        kept.append(scaled(own, room / total) if total > room else own)
-        settled = without(settled, kept[-1])
+        kept.append(scale_buckets(own, room / total) if total > room else own)
+        settled = subtract_buckets(settled, kept[-1])
     new_s, result = sum(settled.values()), []
     for period, room, own in zip(periods, rooms, kept, strict=True):
-        parts, at = [own, scaled(settled, (room - sum(own.values())) / new_s) if new_s else {}], settled_until
+        parts, at = [own, scale_buckets(settled, (room - sum(own.values())) / new_s) if new_s else {}], settled_until
         for bucket, seconds in guesses:
-            parts.append({bucket: overlap(period.start, period.end, at, at + seconds)})
+            parts.append({bucket: overlap_s(period.start, period.end, at, at + seconds)})
             at += seconds
-        result.append(replace(period, buckets=added(*parts)))
+        result.append(replace(period, buckets=add_buckets(*parts)))
     return result
 
 
-def split_work(period: Period, seconds: float, shares: tuple[Share, ...]) -> list[Period]:
+def split_work(period: LedgerPeriod, seconds: float, shares: tuple[HardwareShare, ...]) -> list[LedgerPeriod]:
     """Return the period and the one that follows it with ``shares``. That one takes over up to ``seconds`` of its work."""
     work = {bucket: amount for bucket, amount in period.buckets.items() if bucket in (*STEPPING, Bucket.UNMEASURED)}
     work_s = sum(work.values())
     seconds = min(seconds, work_s, period.seconds)
     if not seconds:
         return [period, period.following(shares)]
-    moved = scaled(work, seconds / work_s)
+    moved = scale_buckets(work, seconds / work_s)
     steps = period.steps * seconds / work_s
-    first = replace(period, seconds=period.seconds - seconds, buckets=without(period.buckets, moved), steps=period.steps - steps)
+    first = replace(period, seconds=period.seconds - seconds, buckets=subtract_buckets(period.buckets, moved), steps=period.steps - steps)
     return [first, replace(first.following(shares), seconds=seconds, buckets=moved, steps=steps)]
 
 
-def write_off(period: Period, steps: float) -> Period:
+def write_off_steps(period: LedgerPeriod, steps: float) -> LedgerPeriod:
     """Book the period's last ``steps`` as lost, with their share of its time. More steps than it has take all of that time."""
     share = 1.0 if steps >= period.steps else steps / period.steps
-    lost = scaled({bucket: period.buckets.get(bucket, 0.0) for bucket in STEPPING}, share)
-    buckets = added(without(period.buckets, lost), {Bucket.REPEATED_STEPS: sum(lost.values())})
+    lost = scale_buckets({bucket: period.buckets.get(bucket, 0.0) for bucket in STEPPING}, share)
+    buckets = add_buckets(subtract_buckets(period.buckets, lost), {Bucket.REPEATED_STEPS: sum(lost.values())})
     return replace(period, buckets=buckets, steps=period.steps * (1 - share))
 
 
-def overlap(start: float, end: float, other_start: float, other_end: float) -> float:
+def overlap_s(start: float, end: float, other_start: float, other_end: float) -> float:
     return max(0.0, min(end, other_end) - max(start, other_start))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from orchestrator.core.model.cost_limits import CostLimit
-from orchestrator.core.model.node_labels import names_gpu
+from orchestrator.core.model.node_labels import matches_gpu_type
 
 DEFAULT_PROJECT = "default"  # always exists
 ANY_TYPE = "any"  # the quota for all GPU types that have none of their own
@@ -29,7 +29,7 @@ class Project:
 
     def quota_name(self, gpu_type: str) -> str:
         """Return the key of ``quota`` that a node's GPUs count against: the longest name that matches."""
-        return max((name for name in self.quota if name != ANY_TYPE and names_gpu(name, gpu_type)), key=len, default=ANY_TYPE)
+        return max((name for name in self.quota if name != ANY_TYPE and matches_gpu_type(name, gpu_type)), key=len, default=ANY_TYPE)
 
     def quota_in_words(self) -> str:
         """Return "16 GPUs", or "8 H100 GPUs and 4 other GPUs"."""

@@ -7,83 +7,85 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 
-from orchestrator.core.model.node_labels import GPU_TYPE, Selector
+from orchestrator.core.model.node_labels import GPU_TYPE, NodeSelector
 from orchestrator.core.spec.sections import Resources
 
 CPUS, GPUS, MEMORY = "cpus", "gpus", "memory_gb"  # memory in GiB (2^30 bytes)
 ROUNDING = 1e-6  # tolerance for sums of fractional cores
 
-Room = Mapping[str, float]  # a missing name counts as 0
+Capacity = Mapping[str, float]  # a missing name counts as 0
 
 
-def room(cpus: float, gpus: float, memory_gb: float) -> Room:
+def make_capacity(cpus: float, gpus: float, memory_gb: float) -> Capacity:
     return {CPUS: cpus, GPUS: gpus, MEMORY: memory_gb}
 
 
-def without(have: Room, used: Room) -> Room:
+def subtract_capacity(have: Capacity, used: Capacity) -> Capacity:
     return {name: amount - used.get(name, 0.0) for name, amount in have.items()}
 
 
-def holds(have: Room, need: Room) -> bool:
+def has_capacity(have: Capacity, need: Capacity) -> bool:
     return all(have.get(name, 0.0) + ROUNDING >= amount for name, amount in need.items())
 
 
-def scarcest_first(names: Iterable[str]) -> list[str]:
+def sort_scarcest_first(names: Iterable[str]) -> list[str]:
     """Sort the names of resources: devices, cores, memory."""
     return sorted(names, key=lambda name: (name == MEMORY, name == CPUS, name))
 
 
-def in_words(have: Room, need: Room) -> str:
+def describe_capacity(have: Capacity, need: Capacity) -> str:
     """Return "2 CPUs, 1 GPU and 6.2 GiB of memory", with GPUs only if ``need`` has some.
 
     Memory other than the needed amount is rounded down, so too little never looks like enough."""
     memory = have[MEMORY] if have[MEMORY] == need[MEMORY] else math.floor(10 * (have[MEMORY] + ROUNDING)) / 10
-    gpus = f", {counted(have[GPUS], 'GPU')}" if need[GPUS] else ""
-    return f"{counted(have[CPUS], 'CPU')}{gpus} and {memory:g} GiB of memory"
+    gpus = f", {format_quantity(have[GPUS], 'GPU')}" if need[GPUS] else ""
+    return f"{format_quantity(have[CPUS], 'CPU')}{gpus} and {memory:g} GiB of memory"
 
 
-def counted(amount: float, noun: str) -> str:
+def format_quantity(amount: float, noun: str) -> str:
     return f"{amount:g} {noun}{'' if amount == 1 else 's'}"
 
 
 @dataclass(frozen=True)
-class Need:
+class NodeRequirements:
     """What a job needs of each node. Hashable, because many jobs have the same needs and share the answers."""
 
     amounts: tuple[tuple[str, float], ...]
-    selector: Selector
+    selector: NodeSelector
 
     def __hash__(self) -> int:
         return self._hash
 
     def __reduce__(self) -> tuple[object, ...]:
-        return Need, (self.amounts, self.selector)  # without the hash, which differs between processes
+        return NodeRequirements, (self.amounts, self.selector)  # without the hash, which differs between processes
 
     @cached_property
     def _hash(self) -> int:
         return hash((self.amounts, self.selector))
 
     @cached_property
-    def room(self) -> Room:
+    def room(self) -> Capacity:
         return dict(self.amounts)
 
     @cached_property
     def gpus(self) -> float:
         return self.room.get(GPUS, 0.0)
 
-    def on(self, selector: Selector) -> Need:
+    def on(self, selector: NodeSelector) -> NodeRequirements:
         return self if selector is self.selector else replace(self, selector=selector)
 
 
-def need_per_node(resources: Resources) -> Need:
+def node_requirements(resources: Resources) -> NodeRequirements:
     """Return what the job needs on each node. It may mix GPU types only if it lists several."""
     r = resources
     return _need(r.cpus_per_node, r.gpus_per_node, r.memory_gb, r.gpu_type, tuple(r.node_labels.items()), r.same_label)
 
 
 @lru_cache(maxsize=10_000)  # equal needs are then the same object, which makes them fast keys
-def _need(cpus: float, gpus: int, memory_gb: float, types: tuple[str, ...], labels: tuple[tuple[str, str], ...], same: str | None) -> Need:
+def _need(
+    cpus: float, gpus: int, memory_gb: float, types: tuple[str, ...], labels: tuple[tuple[str, str], ...], same: str | None
+) -> NodeRequirements:
     one_type = gpus and len({name.lower() for name in types}) < 2
     agreed = dict.fromkeys(filter(None, (GPU_TYPE if one_type else None, same)))
-    selector = Selector(types, tuple((name, frozenset({value})) for name, value in labels), tuple(agreed))
-    return Need(tuple(room(cpus, gpus, memory_gb).items()), selector)
+    selector = NodeSelector(types, tuple((name, frozenset({value})) for name, value in labels), tuple(agreed))
+    return NodeRequirements(tuple(make_capacity(cpus, gpus, memory_gb).items()), selector)

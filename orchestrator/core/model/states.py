@@ -42,7 +42,7 @@ TRANSITIONS: dict[JobState, frozenset[JobState]] = {
 }
 
 
-class Desired(StrEnum):
+class DesiredJobState(StrEnum):
     """What the user wants the job to do. Only the service writes it."""
 
     RUN = "RUN"
@@ -71,6 +71,6 @@ ATTEMPT_TRANSITIONS: dict[AttemptState, frozenset[AttemptState]] = {
 }
 
 
-def allowed(old: JobState, new: JobState) -> bool:
+def can_transition(old: JobState, new: JobState) -> bool:
     """Return whether ``old`` may become ``new``. A state may always stay the same."""
     return old == new or new in TRANSITIONS[old]

@@ -9,19 +9,19 @@ from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from typing import Literal, NamedTuple
 
-from orchestrator.core.model.claims import Claim
-from orchestrator.core.model.node_labels import Labels
+from orchestrator.core.model.claims import CapacityClaim
+from orchestrator.core.model.node_labels import NodeLabels
 from orchestrator.core.model.projects import DEFAULT_PROJECT, Project
-from orchestrator.core.model.resources import Need
+from orchestrator.core.model.resources import NodeRequirements
 
-Order = Literal["fifo", "least_run_time"]
+QueueOrder = Literal["fifo", "least_run_time"]
 LEVELS_S = tuple(900.0 * 4**level for level in range(6))  # 15 minutes, 1 hour, 4 hours and so on (Gu et al., Tiresias, NSDI 2019)
 LATE_LEVEL = 3  # after half the longest wait, a job counts as if it had run less than 4 hours. Most then start before they are overdue
 CHEAP_SWITCH_S = 15.0  # a job with a longer switch gets a longer minimum run: by default, 20 times its switch
 MOST_MIN_RUNS = 12.0  # so that the owner of a quota never waits longer than an hour, by default
 
 
-class Key(NamedTuple):
+class QueueKey(NamedTuple):
     """A job's place in its project; lower comes first."""
 
     against_priority: int
@@ -31,10 +31,10 @@ class Key(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Rules:
+class SchedulerConfig:
     """The operator's choices. A job that has waited ``max_wait_s`` in all is overdue: neither short jobs nor other borrowers pass it."""
 
-    order: Order = "fifo"
+    order: QueueOrder = "fifo"
     min_run_s: float = 300.0
     max_wait_s: float = 240 * 3600.0
     projects: Mapping[str, Project] = field(default_factory=dict)
@@ -56,11 +56,11 @@ class Rules:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Contender:
-    """``level``, ``overdue``: see ``Rules``."""
+class SchedulerWorkload:
+    """``level``, ``overdue``: see ``SchedulerConfig``."""
 
     id: str
-    need: Need
+    need: NodeRequirements
     project: str = DEFAULT_PROJECT
     priority: int = 50
     created_at: float = 0.0
@@ -70,12 +70,12 @@ class Contender:
     barred: frozenset[str] = frozenset()  # nodes that it must not get, such as those that it holds
 
     @cached_property
-    def key(self) -> Key:
-        return Key(-self.priority, self.level, self.created_at, self.id)
+    def key(self) -> QueueKey:
+        return QueueKey(-self.priority, self.level, self.created_at, self.id)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Request(Contender):
+class PlacementRequest(SchedulerWorkload):
     """A job that wants ``nodes`` more nodes, and can use as few as ``fewest``."""
 
     nodes: int = 1
@@ -85,7 +85,7 @@ class Request(Contender):
     preferred: frozenset[str] = frozenset()  # nodes to choose first
     machines: tuple[str, ...] = ()  # the name of each node that it keeps
     longest_run_s: float = math.inf  # it then ends for certain
-    claim: Claim | None = None
+    claim: CapacityClaim | None = None
     replaces: bool = False  # it needs them in place of lost or draining nodes
     only_spares: bool = False  # no job makes room for those
 
@@ -111,14 +111,14 @@ def _intern(*shape: object) -> tuple[object, ...]:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Holder(Contender):
+class RunningJob(SchedulerWorkload):
     """A job that holds nodes."""
 
     nodes: tuple[str, ...]
     releasing: tuple[str, ...] = ()  # further nodes, which it has left and is about to free
     attempt: int = 1
     idle: frozenset[str] = frozenset()  # those of ``nodes`` that are spares
-    labels: tuple[Labels, ...] = ()  # of its nodes
+    labels: tuple[NodeLabels, ...] = ()  # of its nodes
     leaving: bool = False  # its attempt is ending
     stays: bool = False  # it cannot make room at the moment, for example because it is recovering
     refused: bool = False  # it has tried to make room, and failed

@@ -10,7 +10,7 @@ from enum import StrEnum
 
 from orchestrator.core.model.entities import Wish
 from orchestrator.core.nodes.checks import MAX_RETURNS, count_returns, return_check_at
-from orchestrator.core.nodes.records import Alarms, NodeReason, NodeRecord, ServerCondition
+from orchestrator.core.nodes.records import ClusterAlarms, NodeReason, NodeRecord, ServerCondition
 from workers.contract.health import CheckLevel, Condition, HealthAction
 
 BREAKER_TRIPPED = (
@@ -34,7 +34,7 @@ class NodeStatus(StrEnum):
 
 
 @dataclass(frozen=True)
-class Advice:
+class NodeAdvice:
     """``since``: Unix seconds. The texts are whole sentences; None: there is nothing to say."""
 
     status: NodeStatus
@@ -44,7 +44,7 @@ class Advice:
     remedy: str | None = None
 
 
-def raised_alarms(alarms: Alarms, head: NodeRecord | None) -> list[tuple[str, str, float]]:
+def raised_alarms(alarms: ClusterAlarms, head: NodeRecord | None) -> list[tuple[str, str, float]]:
     """Return the reason, message and start of each alarm that holds. ``head``: the record of Ray's head."""
     known = (
         (NodeReason.BREAKER_TRIPPED, BREAKER_TRIPPED, alarms.breaker_since),
@@ -60,40 +60,42 @@ def _head_problems(head: NodeRecord) -> Iterator[tuple[str, float]]:
         yield HEAD_OUTDATED, head.seen_since
     worst = next((one for one in head.conditions if one.action is not HealthAction.RECORD), None)
     if head.seen.is_server and worst is not None:
-        clear = f"Then run {command('clear', head.name)}" if worst.latched else ""
+        clear = f"Then run {format_node_command('clear', head.name)}" if worst.latched else ""
         yield f"The cluster's head at {head.seen.address} has a problem: {_text(worst.message, worst.remedy, clear)}", worst.since
 
 
-def command(verb: str, name: str) -> str:
+def format_node_command(verb: str, name: str) -> str:
     return f"`keepstep node {verb} {shlex.quote(name)} -r REASON`"
 
 
-def advise(record: NodeRecord, busy: bool, alarms: Alarms, now: float) -> Advice:
+def explain_node(record: NodeRecord, busy: bool, alarms: ClusterAlarms, now: float) -> NodeAdvice:
     """Explain a node. ``busy``: jobs hold it."""
     problems = [c for c in record.conditions if c.action is not HealthAction.RECORD]
     if not record.reachable:
-        return _lost(record, problems)
+        return _explain_lost_node(record, problems)
     if record.is_shutting_down:
         status = NodeStatus.DRAINING if busy else NodeStatus.DRAINED
-        return Advice(status, now, _text("It is shutting down", *_reasons(record)), _text("It stops once its jobs have saved or moved"))
+        return NodeAdvice(status, now, _text("It is shutting down", *_reasons(record)), _text("It stops once its jobs have saved or moved"))
     if record.cordon is not None:
         status = NodeStatus.CORDONED if record.wish is Wish.CORDONED else NodeStatus.DRAINING if busy else NodeStatus.DRAINED
         why = _text(*_reasons(record), *(c.message for c in problems[:1] if record.automatic is None))
-        following, remedy = _way_back(record, busy, now)
+        following, remedy = _explain_return(record, busy, now)
         if record.seen.head:
             remedy = _text("Keep it running: it is Ray's head, and all jobs restart if it stops", remedy or "")
         jobs = _BY_DEADLINE if record.deadline else _JOBS[record.wish]
-        return Advice(status, record.cordon.at, why, _text(jobs if busy else "It gets no jobs", following), remedy)
+        return NodeAdvice(status, record.cordon.at, why, _text(jobs if busy else "It gets no jobs", following), remedy)
     if record.lacks_storage:
         return _without_storage(record)
     checking = "A check is running" if record.pending_check and not record.pending_check.routine else ""
     if not problems:
         partly = "Some of its checks cannot work, so it may have faults that KeepStep does not see"
         why = _text(partly) if record.unavailable_checks and record.seen.gpus else None
-        return Advice(NodeStatus.HEALTHY, max(record.seen_since, record.uncordoned_at or 0.0), why, _text(checking))
+        return NodeAdvice(NodeStatus.HEALTHY, max(record.seen_since, record.uncordoned_at or 0.0), why, _text(checking))
     worst = problems[0]
-    remedy = _text(worst.remedy, f"Then run {command('clear', record.name)}" if worst.latched or worst in record.found else "")
-    return Advice(NodeStatus.WARNING, worst.since, _text(worst.message), _text(_stays(record, worst, alarms), checking), remedy)
+    remedy = _text(worst.remedy, f"Then run {format_node_command('clear', record.name)}" if worst.latched or worst in record.found else "")
+    return NodeAdvice(
+        NodeStatus.WARNING, worst.since, _text(worst.message), _text(_explain_no_cordon(record, worst, alarms), checking), remedy
+    )
 
 
 _BY_DEADLINE = "Its jobs move to other nodes. Those that cannot do so before its deadline save, and return to the queue"
@@ -103,20 +105,20 @@ _JOBS = {
 }
 
 
-def _without_storage(record: NodeRecord) -> Advice:
+def _without_storage(record: NodeRecord) -> NodeAdvice:
     lack = next(c for c in record.found if c.type == ServerCondition.STORAGE_NOT_SHARED)
     following = "It gets no new jobs, and returns by itself once it shares the storage" if record.is_worker else ""
     head = "It is Ray's head, so all jobs need the storage there" if record.seen.head else ""
-    return Advice(NodeStatus.WARNING, lack.since, lack.message, _text(following, head), lack.remedy)
+    return NodeAdvice(NodeStatus.WARNING, lack.since, lack.message, _text(following, head), lack.remedy)
 
 
-def _lost(record: NodeRecord, problems: list[Condition]) -> Advice:
+def _explain_lost_node(record: NodeRecord, problems: list[Condition]) -> NodeAdvice:
     following = "It stays cordoned when it rejoins" if record.cordon else "It takes jobs again when it rejoins"
-    forget = command("uncordon --force" if record.cordon else "clear", record.name)
+    forget = format_node_command("uncordon --force" if record.cordon else "clear", record.name)
     remedy = _text(*(c.remedy for c in problems if c.type == ServerCondition.UNREACHABLE), f"If it is gone for good, run {forget}")
     if record.is_shut_down:
-        return Advice(NodeStatus.DRAINED, record.seen_since, _text("It was shut down", *_reasons(record)), _text(following), remedy)
-    return Advice(NodeStatus.LOST, record.seen_since, _text("It left the cluster", *_reasons(record)), _text(following), remedy)
+        return NodeAdvice(NodeStatus.DRAINED, record.seen_since, _text("It was shut down", *_reasons(record)), _text(following), remedy)
+    return NodeAdvice(NodeStatus.LOST, record.seen_since, _text("It left the cluster", *_reasons(record)), _text(following), remedy)
 
 
 def _reasons(record: NodeRecord) -> list[str]:
@@ -133,29 +135,29 @@ def _reasons(record: NodeRecord) -> list[str]:
     return reasons
 
 
-def _way_back(record: NodeRecord, busy: bool, now: float) -> tuple[str, str | None]:
+def _explain_return(record: NodeRecord, busy: bool, now: float) -> tuple[str, str | None]:
     """Return how a cordoned node returns, and what the operator must do for that."""
     name, faults = record.name, record.faults
-    uncordon = f"To put it back in service, run {command('uncordon', name)}" if record.manual else ""
+    uncordon = f"To put it back in service, run {format_node_command('uncordon', name)}" if record.manual else ""
     returns = "" if record.manual else ", and takes it back if it passes"
     if record.automatic is None:
         return "A check is running" if record.pending_check else "", _text(uncordon)
     if record.needs_repair and not record.pending_clear:
         latched = any(fault.latched for fault in faults)
-        clear = f"If the fault is still listed afterwards, run {command('clear', name)}" if latched else ""
+        clear = f"If the fault is still listed afterwards, run {format_node_command('clear', name)}" if latched else ""
         return f"After the repair, KeepStep checks it under load{returns}", _text(faults[0].remedy, clear, uncordon)
     if record.pending_clear or (record.pending_check and record.pending_check.level is CheckLevel.LOAD):
         return f"KeepStep checks it under load {'when it has no jobs' if busy else 'now'}{returns}", _text(uncordon)
-    due, check = return_check_at(record), command("check", name)
+    due, check = return_check_at(record), format_node_command("check", name)
     if count_returns(record, record.automatic.at) >= MAX_RETURNS:
         following = f"It fell sick again after {MAX_RETURNS} returns within a week, so it stays out for a day, unless a job needs it"
         return following, _text(f"Have it serviced, then run {check}", uncordon)
     when = "when it has no jobs" if busy else f"in {math.ceil((due - now) / 60)} min" if due > now else "as soon as its monitor is ready"
-    sooner = f"To move its jobs now, run {command('drain', name)}" if busy else f"To check it now, run {check}"
+    sooner = f"To move its jobs now, run {format_node_command('drain', name)}" if busy else f"To check it now, run {check}"
     return f"KeepStep checks it under load {when}{returns}", _text(*(fault.remedy for fault in faults[:1]), sooner, uncordon)
 
 
-def _stays(record: NodeRecord, worst: Condition, alarms: Alarms) -> str:
+def _explain_no_cordon(record: NodeRecord, worst: Condition, alarms: ClusterAlarms) -> str:
     """Return why a node with a problem is not cordoned."""
     if not record.is_worker:
         return "It is not a worker, so KeepStep does not cordon it"

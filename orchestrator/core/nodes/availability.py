@@ -8,30 +8,36 @@ from functools import cache
 from itertools import islice
 
 from keepstep.common.formatting.units import format_names
-from orchestrator.core.model.entities import Job, Node, NodeState, Wish, World
-from orchestrator.core.model.resources import Need, holds, need_per_node, room
-from orchestrator.core.model.states import Desired
-from orchestrator.core.model.workloads import Request
-from orchestrator.core.nodes.checks import awaits_first_check, jobs_wait
-from orchestrator.core.nodes.former_names import find_former, inherit
+from orchestrator.core.model.entities import ClusterView, Job, Node, NodeState, Wish
+from orchestrator.core.model.resources import NodeRequirements, has_capacity, make_capacity, node_requirements
+from orchestrator.core.model.states import DesiredJobState
+from orchestrator.core.model.workloads import PlacementRequest
+from orchestrator.core.nodes.checks import awaits_first_check, is_blocking_jobs
+from orchestrator.core.nodes.former_names import find_former_records, inherit_record
 from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.core.nodes.shared_storage import StorageProof, awaits_proof
 from orchestrator.core.nodes.suspects import FLAPS, barred_projects
-from orchestrator.core.scheduling.outcomes import Placement, Waiting
+from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 
 NOT_SHARED = "left out, because the storage is not shared there, see `keepstep node list`"
 
 
 def apply_cordons(
-    world: World, records: Mapping[str, NodeRecord], now: float, monitored: bool = False, proofs: Mapping[str, StorageProof] | None = None
-) -> World:
+    world: ClusterView,
+    records: Mapping[str, NodeRecord],
+    now: float,
+    monitored: bool = False,
+    proofs: Mapping[str, StorageProof] | None = None,
+) -> ClusterView:
     """Return ``world`` with the wishes and checks in ``records``. ``monitored``: new nodes will get a check. ``proofs``: by id."""
     if world.nodes is None:
         return world
-    renamed = {name: inherit(name, former) for name, former in find_former(records, world.nodes).items()}  # if that is not saved yet
+    renamed = {
+        name: inherit_record(name, former) for name, former in find_former_records(records, world.nodes).items()
+    }  # if that is not saved yet
     known = [(node, records.get(node.name) or renamed.get(node.name)) for node in world.nodes]
     nodes = tuple(replace(node, wish=record.wish, deadline=record.deadline) if record and record.cordon else node for node, record in known)
-    in_check = frozenset(node.id for node, r in known if r and (jobs_wait(r, now) or (monitored and awaits_first_check(r, now))))
+    in_check = frozenset(node.id for node, r in known if r and (is_blocking_jobs(r, now) or (monitored and awaits_first_check(r, now))))
     in_check |= {node.id for node, r in known if r and proofs and awaits_proof(r, node.id, proofs)}
     without_storage = frozenset(node.id for node, r in known if r and r.lacks_storage)
     nodes = tuple(replace(n, wish=Wish.CORDONED) if n.id in without_storage and n.wish is Wish.SCHEDULABLE else n for n in nodes)
@@ -49,7 +55,7 @@ def _close_for_shutdowns(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
     return tuple(replace(node, wish=Wish.DRAINING) if head_stops or node.shuts_down else node for node in nodes)
 
 
-def find_needed(records: Collection[NodeRecord], jobs: Iterable[Job]) -> set[str]:
+def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job]) -> set[str]:
     """Return the names of flapping or automatically cordoned nodes without which a job lacks nodes, or has none to fall back on."""
     usable = [record for record in records if record.is_worker and record.manual is None and record.notice is None]
     usable = [record for record in usable if not record.lacks_storage]
@@ -57,8 +63,8 @@ def find_needed(records: Collection[NodeRecord], jobs: Iterable[Job]) -> set[str
     needed: set[str] = set()
     if not doubtful:
         return needed
-    wanted = (job.spec.resources for job in jobs if job.desired is Desired.RUN)
-    for need, fewest, most in {(need_per_node(one), one.min_nodes or one.nodes, one.nodes) for one in wanted}:
+    wanted = (job.spec.resources for job in jobs if job.desired is DesiredJobState.RUN)
+    for need, fewest, most in {(node_requirements(one), one.min_nodes or one.nodes, one.nodes) for one in wanted}:
         fitting = [name for name, workers in doubtful.items() for node in workers if _suits(node, need)]
         if needed.issuperset(fitting):
             continue
@@ -69,11 +75,13 @@ def find_needed(records: Collection[NodeRecord], jobs: Iterable[Job]) -> set[str
     return needed
 
 
-def _suits(node: Node, need: Need) -> bool:
-    return holds(room(node.cpus, node.gpus, node.memory_gb), need.room) and need.selector.accepts(node.labels)
+def _suits(node: Node, need: NodeRequirements) -> bool:
+    return has_capacity(make_capacity(node.cpus, node.gpus, node.memory_gb), need.room) and need.selector.accepts(node.labels)
 
 
-def name_closed_nodes(answers: dict[str, Placement | Waiting], requests: Iterable[Request], world: World) -> dict[str, Placement | Waiting]:
+def name_closed_nodes(
+    answers: dict[str, JobPlacement | WaitExplanation], requests: Iterable[PlacementRequest], world: ClusterView
+) -> dict[str, JobPlacement | WaitExplanation]:
     """Return the scheduler's ``answers``, where each reason to wait begins with the closed nodes that suit the job."""
     closed = [n for n in world.nodes or () if n.state is NodeState.READY and (n.wish is not Wish.SCHEDULABLE or n.id in world.in_check)]
     if not closed and not world.barred:
@@ -81,32 +89,32 @@ def name_closed_nodes(answers: dict[str, Placement | Waiting], requests: Iterabl
     head_stops = any(node.head and node.shuts_down for node in closed)
 
     @cache  # many jobs have the same needs
-    def preface(need: Need) -> str:
+    def preface(need: NodeRequirements) -> str:
         if head_stops:
             return "the cluster's head is shutting down; "
-        stopping = _listed([n for n in closed if n.shuts_down and _suits(n, need)], "shutting down")
+        stopping = _describe_nodes([n for n in closed if n.shuts_down and _suits(n, need)], "shutting down")
         fitting = [n for n in closed if not n.shuts_down and _suits(n, need)]
-        unshared = _listed([n for n in fitting if n.id in world.without_storage], NOT_SHARED)
+        unshared = _describe_nodes([n for n in fitting if n.id in world.without_storage], NOT_SHARED)
         fitting = [n for n in fitting if n.id not in world.without_storage]
-        cordoned = _listed([n for n in fitting if n.wish is not Wish.SCHEDULABLE], "cordoned, see `keepstep node list`")
-        return stopping + unshared + cordoned + _listed([n for n in fitting if n.wish is Wish.SCHEDULABLE], "in a health check")
+        cordoned = _describe_nodes([n for n in fitting if n.wish is not Wish.SCHEDULABLE], "cordoned, see `keepstep node list`")
+        return stopping + unshared + cordoned + _describe_nodes([n for n in fitting if n.wish is Wish.SCHEDULABLE], "in a health check")
 
     @cache
     def name_barred(project: str) -> str:
         barred = [node for node in world.nodes or () if node.id in world.barred.get(project, ()) and node.wish is Wish.SCHEDULABLE]
-        return _listed(barred, "avoided, because jobs of this project could not start there")
+        return _describe_nodes(barred, "avoided, because jobs of this project could not start there")
 
     explained = dict(answers)
-    alike: dict[tuple[int, int], Waiting] = {}  # a long queue shares few answers
+    alike: dict[tuple[int, int], WaitExplanation] = {}  # a long queue shares few answers
     for request in requests:
-        if isinstance(answer := answers.get(request.id), Waiting):
+        if isinstance(answer := answers.get(request.id), WaitExplanation):
             if (key := (id(answer), id(request.shape))) not in alike:
                 alike[key] = answer._replace(message=preface(request.need) + name_barred(request.project) + answer.message)
             explained[request.id] = alike[key]
     return explained
 
 
-def _listed(nodes: Sequence[Node], state: str) -> str:
+def _describe_nodes(nodes: Sequence[Node], state: str) -> str:
     machines = list(dict.fromkeys(node.name for node in nodes))
     names = format_names(machines)
     return "" if not nodes else f"node {names} is {state}; " if len(machines) == 1 else f"nodes {names} are {state}; "

@@ -9,7 +9,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from orchestrator.core.nodes.records import DAY, Check, NodeChange, NodeReason, NodeRecord, PendingCheck, ServerCondition, Strike
+from orchestrator.core.nodes.records import (
+    DAY,
+    FinishedCheck,
+    NodeChange,
+    NodeReason,
+    NodeRecord,
+    NodeStrike,
+    PendingCheck,
+    ServerCondition,
+)
 from orchestrator.core.nodes.suspects import LAUNCH_CAUSES
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, Condition, HealthAction, HealthReport
 
@@ -22,7 +31,9 @@ SHARED = frozenset({"storage"})  # checks that fail on healthy nodes too, when s
 DISTURBED = frozenset({"launch", "disk", "shared_memory", "gpu", "network"})  # checks that a job on the node can cause to fail
 
 
-def request(change: NodeChange, report: HealthReport | None, new_strikes: Sequence[Strike], busy: bool, is_needed: bool) -> None:
+def request_due_check(
+    change: NodeChange, report: HealthReport | None, new_strikes: Sequence[NodeStrike], busy: bool, is_needed: bool
+) -> None:
     """Ask for a check if one is due: before the node returns, after a failure, or before its next job. ``busy``: jobs hold the node."""
     record, now = change.record, change.now
     if not record.reachable:
@@ -65,7 +76,7 @@ def _suspect_is_due(record: NodeRecord, now: float) -> bool:
 
 
 def return_check_at(record: NodeRecord, is_needed: bool = False) -> float:
-    """Return from when a node that KeepStep cordoned may be checked under load. ``is_needed``: see ``availability.find_needed``."""
+    """Return from when a node that KeepStep cordoned may be checked under load. ``is_needed``: see ``availability.find_needed_nodes``."""
     assert record.automatic is not None
     returns = count_returns(record, record.automatic.at)
     suspected = any(c.type in (ServerCondition.SUSPECT, ServerCondition.FLAPPING) for c in record.found)
@@ -85,7 +96,7 @@ def _retry_s(record: NodeRecord) -> float:
     return min(FRESH_S, RETRY_S * 2.0 ** min(record.checks_since_pass - 1, 10)) if record.checks_since_pass else 0.0
 
 
-def jobs_wait(record: NodeRecord, now: float) -> bool:
+def is_blocking_jobs(record: NodeRecord, now: float) -> bool:
     """Return whether new jobs wait for the node's check."""
     check = record.pending_check
     return check is not None and check.jobs_wait and (check.level is CheckLevel.LOAD or abs(now - check.at) < JOBS_WAIT_S)
@@ -97,11 +108,11 @@ def awaits_first_check(record: NodeRecord, now: float) -> bool:
     return record.seen.gpus > 0 and not checked and abs(now - record.seen_since) < JOBS_WAIT_S
 
 
-def finish(change: NodeChange, results: tuple[CheckResult, ...], busy: bool) -> None:
+def finish_check(change: NodeChange, results: tuple[CheckResult, ...], busy: bool) -> None:
     """Apply the results of the pending check. ``busy``: jobs hold the node."""
     before, now, asked = change.record, change.now, change.record.pending_check
     assert asked is not None
-    check = Check(asked.level, now, before.seen.id, results)
+    check = FinishedCheck(asked.level, now, before.seen.id, results)
     launches_fail = any(strike.cause in LAUNCH_CAUSES for strike in before.strikes)
     for result in results:
         if result.status is CheckStatus.FAILED:
@@ -114,7 +125,7 @@ def finish(change: NodeChange, results: tuple[CheckResult, ...], busy: bool) -> 
     change.set(pending_check=None, last_check=check, checks_since_pass=0 if passed else before.checks_since_pass + 1)
     if not (passed and asked.routine and not before.checks_since_pass):
         change.log(NodeReason.CHECK_ENDED, _summary(check))
-    change.set_condition(ServerCondition.CHECK_INCOMPLETE, _incomplete(check) if before.checks_since_pass else None)
+    change.set_condition(ServerCondition.CHECK_INCOMPLETE, _incomplete_condition(check) if before.checks_since_pass else None)
     own = replace(check, results=tuple(result for result in results if not _depends_on_others(result, launches_fail)))
     if (
         own.status is CheckStatus.PASSED
@@ -139,7 +150,7 @@ def _fail(change: NodeChange, result: CheckResult, proven: bool) -> None:
     change.set_condition(kind, kind.condition(action, "Failed", message, "Repair what the check found.", change.now), result.name)
 
 
-def _incomplete(check: Check) -> Condition | None:
+def _incomplete_condition(check: FinishedCheck) -> Condition | None:
     result = next((result for result in check.results if result.status is CheckStatus.UNKNOWN), None)
     if result is None:
         return None
@@ -152,7 +163,7 @@ def _depends_on_others(result: CheckResult, launches_fail: bool) -> bool:
     return (result.name in SHARED and not launches_fail) or (result.name, result.status) == ("network", CheckStatus.UNKNOWN)
 
 
-def _summary(check: Check) -> str:
+def _summary(check: FinishedCheck) -> str:
     if check.status is CheckStatus.PASSED:
         return f"the {check.level} check passed"
     details = "; ".join(f"{result.name}: {result.message}" for result in check.results if result.status is check.status)

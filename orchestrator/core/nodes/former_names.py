@@ -16,7 +16,7 @@ from workers.contract.machines import LOOPBACK
 BUILT_IN = "local-1"
 
 
-def find_former(records: Mapping[str, NodeRecord], nodes: Sequence[Node]) -> dict[str, tuple[NodeRecord, ...]]:
+def find_former_records(records: Mapping[str, NodeRecord], nodes: Sequence[Node]) -> dict[str, tuple[NodeRecord, ...]]:
     """Return the earlier records for each name that has none yet, cordoned ones first."""
     living = [node for node in nodes if node.state is NodeState.READY]
     taken = {node.name for node in living if not node.is_server}
@@ -51,7 +51,7 @@ def update_names(names: tuple[str, ...], nodes: Sequence[Node]) -> tuple[str, ..
     return tuple(present if name == BUILT_IN else name for name in names)
 
 
-def inherit(name: str, former: Sequence[NodeRecord]) -> NodeRecord:
+def inherit_record(name: str, former: Sequence[NodeRecord]) -> NodeRecord:
     """Return the unsaved record that continues the ``former`` ones under a new name."""
     return replace(
         former[0],

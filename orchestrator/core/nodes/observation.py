@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from orchestrator.core.model.entities import Node, NodeState, Wish
-from orchestrator.core.nodes.former_names import find_former, inherit
+from orchestrator.core.nodes.former_names import find_former_records, inherit_record
 from orchestrator.core.nodes.names import HEAD
-from orchestrator.core.nodes.records import CLOUD, DAY, Cordon, NodeChange, NodeReason, NodeRecord, ServerCondition
+from orchestrator.core.nodes.records import CLOUD, DAY, NodeChange, NodeCordon, NodeReason, NodeRecord, ServerCondition
 from workers.contract.health import HealthAction, HealthReport, Severity
 from workers.contract.names import short_id
 
@@ -19,12 +19,12 @@ FORGET_S = DAY  # a lost node without a cordon is listed this long
 AWAY = (ServerCondition.UNREACHABLE, ServerCondition.SHUT_DOWN)
 
 
-def observe(records: Mapping[str, NodeRecord], nodes: Sequence[Node], now: float) -> dict[str, NodeChange]:
+def observe_nodes(records: Mapping[str, NodeRecord], nodes: Sequence[Node], now: float) -> dict[str, NodeChange]:
     """Begin a change for each known or new machine, and for the head, with what Ray lists under its name."""
-    former = find_former(records, nodes)
+    former = find_former_records(records, nodes)
     replaced = {record.name for found in former.values() for record in found}
     known = {name: record for name, record in records.items() if name not in replaced}
-    known |= {name: inherit(name, found) for name, found in former.items()}
+    known |= {name: inherit_record(name, found) for name, found in former.items()}
     listed: dict[str, list[Node]] = {}
     for node in nodes:
         if _is_recorded(node, known.get(node.name)):
@@ -140,7 +140,7 @@ def _miss_worker(change: NodeChange, gone: Node) -> None:
     change.log(NodeReason.LOST, f"only its worker at {gone.address} left the cluster")
 
 
-def learn(change: NodeChange, report: HealthReport) -> None:
+def apply_health_report(change: NodeChange, report: HealthReport) -> None:
     """Take over the conditions of the node's monitor, and log those that began or ended."""
     old = {(c.type, c.subject): c for c in change.record.reported}
     new = {(c.type, c.subject): c for c in report.conditions}
@@ -160,13 +160,13 @@ def _learn_notice(change: NodeChange, report: HealthReport) -> None:
     """Drain a machine that the cloud takes away. It has no fault, so the circuit breaker neither counts nor stops this."""
     known = change.record.notice
     if report.notice is not None and known is None and change.record.reachable:
-        change.set(notice=Cordon(Wish.DRAINING, CLOUD, report.notice.text, change.now, report.at + report.notice.left_s))
+        change.set(notice=NodeCordon(Wish.DRAINING, CLOUD, report.notice.text, change.now, report.at + report.notice.left_s))
         change.log(NodeReason.DRAINING, f"{report.notice.text} in {max(0.0, report.notice.left_s):.0f} s")
     elif report.notice is None and known is not None and change.now > (known.deadline or 0.0) + WITHDRAWN_S:
         change.set(notice=None)
         change.log(NodeReason.UNCORDONED, "the cloud has withdrawn its notice")
 
 
-def forgotten(record: NodeRecord, now: float) -> bool:
+def is_forgotten(record: NodeRecord, now: float) -> bool:
     """Return whether a lost node is no longer worth listing: a person cleared it, or it has been gone for a day. A cordon keeps it."""
     return not record.reachable and record.cordon is None and (not record.found or now - record.seen_since > FORGET_S)

@@ -14,22 +14,22 @@ from dataclasses import dataclass, field, replace
 from orchestrator.core.model.entities import Job, Node, NodeState, Wish
 from orchestrator.core.nodes import checks, suspects
 from orchestrator.core.nodes.advice import BREAKER_TRIPPED, NO_NODE_LEFT
-from orchestrator.core.nodes.availability import find_needed
-from orchestrator.core.nodes.observation import forgotten, learn, observe
+from orchestrator.core.nodes.availability import find_needed_nodes
+from orchestrator.core.nodes.observation import apply_health_report, is_forgotten, observe_nodes
 from orchestrator.core.nodes.records import (
     EVENT_OF,
     KEEPSTEP,
     WISH_OF,
-    Alarms,
-    Cordon,
+    ClusterAlarms,
+    JobSubmitter,
     NodeChange,
-    NodeEvent,
+    NodeCordon,
+    NodeEventRecord,
     NodeReason,
     NodeRecord,
     ServerCondition,
-    Submitter,
 )
-from orchestrator.core.nodes.shared_storage import StorageProof, learn_proofs
+from orchestrator.core.nodes.shared_storage import StorageProof, apply_proofs
 from workers.contract.health import CheckResult, HealthReport
 from workers.contract.messages import Incident
 
@@ -39,40 +39,43 @@ BREAKER_MIN_NODES = 4  # in a smaller cluster, one or two real faults would trip
 
 
 @dataclass(frozen=True)
-class NodeWorld:
+class NodePlanInput:
     """Everything that a plan for nodes is based on. Mappings are by node name."""
 
     records: Mapping[str, NodeRecord]
     nodes: Sequence[Node]
-    alarms: Alarms = field(default_factory=Alarms)
+    alarms: ClusterAlarms = field(default_factory=ClusterAlarms)
     busy: Collection[str] = ()  # Ray ids of the nodes that jobs hold
     reports: Mapping[str, HealthReport] = field(default_factory=dict)
     incidents: Sequence[tuple[int, Incident]] = ()  # recent ones that blame a node, with their ids, oldest first
     checked: Mapping[str, tuple[CheckResult, ...]] = field(default_factory=dict)  # results of pending checks
     cleared: Collection[str] = ()  # nodes whose pending clear is done
     bundles: Mapping[str, str | None] = field(default_factory=dict)  # by job id
-    submitters: Mapping[str, Submitter] = field(default_factory=dict)  # by job id, for the jobs of ``incidents``
+    submitters: Mapping[str, JobSubmitter] = field(default_factory=dict)  # by job id, for the jobs of ``incidents``
     jobs: Sequence[Job] = ()
     proofs: Mapping[str, StorageProof] = field(default_factory=dict)  # by Ray id
 
 
 @dataclass(frozen=True)
 class NodePlan:
-    """What to save in one transaction. ``alarms``: the fields of ``Alarms`` that change. ``events``: those about the whole cluster."""
+    """What to save in one transaction.
+
+    ``alarms``: the fields of ``ClusterAlarms`` that change. ``events``: those about the whole cluster.
+    """
 
     changes: Sequence[NodeChange] = ()
     forget: Sequence[NodeRecord] = ()
     alarms: Mapping[str, float | None] = field(default_factory=dict)
-    events: Sequence[NodeEvent] = ()
+    events: Sequence[NodeEventRecord] = ()
 
     @property
-    def all_events(self) -> list[NodeEvent]:
+    def all_events(self) -> list[NodeEventRecord]:
         return [*(event for change in self.changes for event in change.events), *self.events]
 
 
-def plan_nodes(world: NodeWorld, now: float) -> NodePlan:
+def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
     """Return what to save. The work to do afterwards is in the records: their pending checks and clears."""
-    changes = observe(world.records, world.nodes, now)
+    changes = observe_nodes(world.records, world.nodes, now)
     names = {node_id: name for name, change in changes.items() for node_id in change.record.ids}
     blamed: dict[str | None, list[tuple[int, Incident]]] = {}
     for number, incident in world.incidents:
@@ -84,27 +87,27 @@ def plan_nodes(world: NodeWorld, now: float) -> NodePlan:
             suspects.add_move_strike(changes[left], job, result, left in busy)
     for name, change in changes.items():
         if name in world.reports:
-            learn(change, world.reports[name])
+            apply_health_report(change, world.reports[name])
         if name in world.cleared:
             change.set(pending_clear=None)
         if name in world.checked:
-            checks.finish(change, world.checked[name], name in busy)
-        learn_proofs(change, world.proofs)
+            checks.finish_check(change, world.checked[name], name in busy)
+        apply_proofs(change, world.proofs)
         strikes[name] = suspects.add_strikes(change, blamed.get(name, ()), world.bundles, world.submitters)
-    needed = find_needed([change.record for change in changes.values()], world.jobs)
+    needed = find_needed_nodes([change.record for change in changes.values()], world.jobs)
     tripped = _cordon_all(changes.values(), world.alarms, needed, now)
     for name, change in changes.items():
-        checks.request(change, world.reports.get(name), strikes[name], name in busy, name in needed)
+        checks.request_due_check(change, world.reports.get(name), strikes[name], name in busy, name in needed)
     listed = {node.name for node in world.nodes if not (node.is_server and node.state is NodeState.READY)}
-    forget = [c.record for name, c in changes.items() if name not in listed and not c.changed and forgotten(c.record, now)]
+    forget = [c.record for name, c in changes.items() if name not in listed and not c.changed and is_forgotten(c.record, now)]
     alarms, events = _alarms([change.record for change in changes.values()], world.alarms, tripped, now)
     return NodePlan([change for change in changes.values() if change.changed], forget, alarms, events)
 
 
-def _cordon_all(changes: Collection[NodeChange], alarms: Alarms, needed: Collection[str], now: float) -> bool:
+def _cordon_all(changes: Collection[NodeChange], alarms: ClusterAlarms, needed: Collection[str], now: float) -> bool:
     """Cordon or drain the nodes with faults, as far as the breaker allows. Return whether it has tripped."""
     workers = [change for change in changes if change.record.seen.cpus > 0]
-    excused = suspects.faults_of_jobs(change.record for change in workers)
+    excused = suspects.find_excused_strikes(change.record for change in workers)
     open_nodes = sum(change.record.takes_jobs for change in workers)
     size = sum(change.record.reachable for change in workers)
     recent = sum(_counts_for_breaker(change.record, alarms, now) for change in workers)
@@ -112,7 +115,7 @@ def _cordon_all(changes: Collection[NodeChange], alarms: Alarms, needed: Collect
     for change in workers:
         was_open = change.record.takes_jobs
         is_needed, cordon = change.record.name in needed, change.record.automatic
-        suspects.judge(change, excused, open_nodes - was_open, is_needed)
+        suspects.judge_node(change, excused, open_nodes - was_open, is_needed)
         if is_needed and cordon is not None and cordon.is_precaution and not change.record.faults:
             _lift_precaution(change)
         elif change.record.automatic is not None:
@@ -130,7 +133,7 @@ def _lift_precaution(change: NodeChange) -> None:
     change.log(NodeReason.UNCORDONED, "a job needs it, and it had no fault besides leaving the cluster")
 
 
-def _counts_for_breaker(record: NodeRecord, alarms: Alarms, now: float) -> bool:
+def _counts_for_breaker(record: NodeRecord, alarms: ClusterAlarms, now: float) -> bool:
     """Routine checks are spread over time, so a common cause takes longer to show in them."""
     if record.automatic is None:
         return False
@@ -144,7 +147,7 @@ def _cordon(change: NodeChange, may_drain: bool) -> None:
     wish = WISH_OF[faults[0].action] if faults and may_drain else Wish.CORDONED
     is_precaution = all(fault.type == ServerCondition.FLAPPING for fault in faults) and (old is None or old.is_precaution)
     if old is None or (old.wish, wish) == (Wish.CORDONED, Wish.DRAINING):
-        change.set(automatic=Cordon(wish, KEEPSTEP, faults[0].message, change.now, is_precaution=is_precaution))
+        change.set(automatic=NodeCordon(wish, KEEPSTEP, faults[0].message, change.now, is_precaution=is_precaution))
         change.log(EVENT_OF[wish], faults[0].message)
     else:
         change.set(automatic=replace(old, wish=wish, is_precaution=is_precaution))
@@ -157,20 +160,24 @@ def _has_calmed(records: Sequence[NodeRecord], tripped_at: float, now: float) ->
     return not is_any_sick and tripped_at < returned_at <= now - BREAKER_CALM_S
 
 
-def _alarms(records: Sequence[NodeRecord], old: Alarms, tripped: bool, now: float) -> tuple[dict[str, float | None], list[NodeEvent]]:
+def _alarms(
+    records: Sequence[NodeRecord], old: ClusterAlarms, tripped: bool, now: float
+) -> tuple[dict[str, float | None], list[NodeEventRecord]]:
     changed: dict[str, float | None] = {}
     events = []
     if tripped and old.breaker_since is None:
         changed["breaker_since"] = now
-        events.append(NodeEvent(None, now, NodeReason.BREAKER_TRIPPED, BREAKER_TRIPPED))
+        events.append(NodeEventRecord(None, now, NodeReason.BREAKER_TRIPPED, BREAKER_TRIPPED))
     elif old.breaker_since is not None and _has_calmed(records, old.breaker_since, now):
         changed |= {"breaker_since": None, "breaker_reset_at": now}
-        events.append(NodeEvent(None, now, NodeReason.BREAKER_RESET, "all nodes are well again, so KeepStep resumes automatic cordons"))
+        events.append(
+            NodeEventRecord(None, now, NodeReason.BREAKER_RESET, "all nodes are well again, so KeepStep resumes automatic cordons")
+        )
     kept_out = (record.automatic or (record.is_worker and record.lacks_storage) for record in records)
     no_node = not any(record.takes_jobs for record in records) and any(kept_out)
     if no_node and old.no_node_since is None:
         changed["no_node_since"] = now
-        events.append(NodeEvent(None, now, NodeReason.NO_NODE_LEFT, NO_NODE_LEFT))
+        events.append(NodeEventRecord(None, now, NodeReason.NO_NODE_LEFT, NO_NODE_LEFT))
     elif not no_node and old.no_node_since is not None:
         changed["no_node_since"] = None
     return changed, events

@@ -62,7 +62,7 @@ EVENT_OF = {Wish.CORDONED: NodeReason.CORDONED, Wish.DRAINING: NodeReason.DRAINI
 
 
 @dataclass(frozen=True)
-class NodeEvent:
+class NodeEventRecord:
     """One line of history. ``node``: None if it is about the whole cluster."""
 
     node: str | None
@@ -73,7 +73,7 @@ class NodeEvent:
 
 
 @dataclass(frozen=True)
-class Cordon:
+class NodeCordon:
     """An owner's wish to keep jobs off a node."""
 
     wish: Wish
@@ -85,7 +85,7 @@ class Cordon:
 
 
 @dataclass(frozen=True)
-class Submitter:
+class JobSubmitter:
     """Who stands behind a job."""
 
     project: str
@@ -93,7 +93,7 @@ class Submitter:
 
 
 @dataclass(frozen=True)
-class Strike:
+class NodeStrike:
     """A failure of a job that was blamed on the node."""
 
     at: float
@@ -101,7 +101,7 @@ class Strike:
     attempt: int
     cause: str
     program: str  # the job's code bundle, or its id if that is unknown
-    submitter: Submitter | None = None  # None: unknown
+    submitter: JobSubmitter | None = None  # None: unknown
 
 
 @dataclass(frozen=True)
@@ -124,7 +124,7 @@ class PendingClear:
 
 
 @dataclass(frozen=True)
-class Check:
+class FinishedCheck:
     """A finished check. ``node_id``: Ray's id at that time."""
 
     level: CheckLevel
@@ -148,22 +148,22 @@ class NodeRecord:
     seen_since: float  # when it joined or was lost
     version: int = 0  # detects conflicts; 0: not saved yet
     ids: tuple[str, ...] = ()  # its recent Ray ids, by which incidents and attempts name it
-    manual: Cordon | None = None
-    automatic: Cordon | None = None
-    notice: Cordon | None = None  # the cloud takes the machine away
+    manual: NodeCordon | None = None
+    automatic: NodeCordon | None = None
+    notice: NodeCordon | None = None  # the cloud takes the machine away
     uncordoned_at: float | None = None
     reported: tuple[Condition, ...] = ()  # by its monitor
     found: tuple[Condition, ...] = ()  # by the server
     ignored: tuple[tuple[str, str], ...] = ()  # type and subject of conditions that a person overruled, until they end
     monitor_memory: str = ""
-    strikes: tuple[Strike, ...] = ()
+    strikes: tuple[NodeStrike, ...] = ()
     incidents_seen: int = 0  # id of the newest incident that gave a strike
     moves_seen: float = 0.0  # time of the newest trial move that blamed it
     losses: tuple[float, ...] = ()  # when Ray recently lost it
     returns: tuple[float, ...] = ()  # when KeepStep recently took it back
     pending_check: PendingCheck | None = None
     pending_clear: PendingClear | None = None
-    last_check: Check | None = None
+    last_check: FinishedCheck | None = None
     checks_since_pass: int = 0  # checks in a row that it did not pass
     storage_tried: tuple[str, ...] = ()  # ids of its workers whose first proof of the storage has ended
     unavailable_checks: tuple[str, ...] = ()  # see ``HealthReport``
@@ -178,11 +178,11 @@ class NodeRecord:
         return any(worker.id in busy for worker in self.workers)
 
     @property
-    def cordons(self) -> list[Cordon]:
+    def cordons(self) -> list[NodeCordon]:
         return [cordon for cordon in (self.notice, self.manual, self.automatic) if cordon is not None]
 
     @property
-    def cordon(self) -> Cordon | None:
+    def cordon(self) -> NodeCordon | None:
         """The cordon that decides: a drain before a plain cordon, then the cloud's, a person's, and KeepStep's."""
         return max(self.cordons, key=lambda cordon: cordon.wish is Wish.DRAINING, default=None)
 
@@ -243,7 +243,7 @@ class NodeRecord:
 
 
 @dataclass(frozen=True)
-class Alarms:
+class ClusterAlarms:
     """The state of the whole cluster. None: not the case."""
 
     breaker_since: float | None = None  # automatic cordons have stopped
@@ -257,7 +257,7 @@ class NodeChange:
     def __init__(self, record: NodeRecord, now: float, actor: str = KEEPSTEP) -> None:
         self.before = self.record = record
         self.now, self.actor = now, actor
-        self.events: list[NodeEvent] = []
+        self.events: list[NodeEventRecord] = []
         self.former: tuple[NodeRecord, ...] = ()  # records under other names that this one replaces
 
     @property
@@ -269,7 +269,7 @@ class NodeChange:
             self.record = replace(self.record, **fields)
 
     def log(self, reason: NodeReason, message: str) -> None:
-        self.events.append(NodeEvent(self.record.name, self.now, reason.value, message, self.actor))
+        self.events.append(NodeEventRecord(self.record.name, self.now, reason.value, message, self.actor))
 
     def set_condition(self, kind: ServerCondition, condition: Condition | None, subject: str = "") -> None:
         """Begin, update or (None) end one of the server's conditions. An update keeps its start."""

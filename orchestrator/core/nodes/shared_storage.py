@@ -26,7 +26,7 @@ class StorageProof:
     remedy: str = ""
 
 
-def occasion(record: NodeRecord | None, report: HealthReport | None) -> Hashable:
+def proof_trigger(record: NodeRecord | None, report: HealthReport | None) -> Hashable:
     """Return a value that changes when the node needs a new proof: with its mount, a strike or a check."""
     last_check = record.last_check if record else None
     return report.storage_mount if report else "", record.incidents_seen if record else 0, last_check.at if last_check else None
@@ -37,7 +37,7 @@ def awaits_proof(record: NodeRecord, node_id: str, proofs: Mapping[str, StorageP
     return node_id in proofs and node_id not in record.storage_tried
 
 
-def learn_proofs(change: NodeChange, proofs: Mapping[str, StorageProof]) -> None:
+def apply_proofs(change: NodeChange, proofs: Mapping[str, StorageProof]) -> None:
     """Begin or end the node's conditions about storage. Its worst worker decides. ``proofs``: by id, of the workers that need one."""
     own = {worker.id: proofs[worker.id] for worker in change.record.workers if worker.id in proofs}
     if not (own or change.record.found):

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.node_history import MoveResult
-from orchestrator.core.nodes.records import DAY, NodeChange, NodeReason, NodeRecord, ServerCondition, Strike, Submitter
+from orchestrator.core.nodes.records import DAY, JobSubmitter, NodeChange, NodeReason, NodeRecord, NodeStrike, ServerCondition
 from workers.contract.health import Condition, HealthAction
 from workers.contract.messages import FailureClass, Incident
 from workers.policy.diagnosis.verdict import KILLS
@@ -48,8 +48,8 @@ def gives_strike(incident: Incident) -> bool:
 
 
 def add_strikes(
-    change: NodeChange, incidents: Iterable[tuple[int, Incident]], bundles: Mapping[str, str | None], submitters: Mapping[str, Submitter]
-) -> list[Strike]:
+    change: NodeChange, incidents: Iterable[tuple[int, Incident]], bundles: Mapping[str, str | None], submitters: Mapping[str, JobSubmitter]
+) -> list[NodeStrike]:
     """Count the ``incidents`` that blame this node, each with its id, and drop old strikes. Return the new strikes."""
     new, now = [], change.now
     for number, incident in incidents:
@@ -59,7 +59,7 @@ def add_strikes(
         if not (change.record.lacks_storage and incident.cause in STORAGE_CAUSES):
             program = bundles.get(incident.job_id) or incident.job_id
             submitter = submitters.get(incident.job_id)
-            new.append(Strike(min(incident.at, now), incident.job_id, incident.attempt, incident.cause, program, submitter))
+            new.append(NodeStrike(min(incident.at, now), incident.job_id, incident.attempt, incident.cause, program, submitter))
             change.log(NodeReason.STRIKE, f"{incident.job_id} failed here ({incident.cause})")  # all users read this, so no error text
     strikes = tuple(strike for strike in (*change.record.strikes, *new) if now - strike.at < STRIKE_LIFE_S)
     change.set(strikes=strikes[-MAX_STRIKES:], losses=tuple(at for at in change.record.losses if now - at < FLAP_WINDOW_S))
@@ -72,12 +72,12 @@ def add_move_strike(change: NodeChange, job: Job, result: MoveResult, is_busy: b
         return
     change.set(moves_seen=result.at)
     if not (result.is_for_speed and is_busy):
-        strike = Strike(result.at, job.id, job.attempt, MOVE_CAUSE, job.spec.bundle or job.id, Submitter(job.project, job.user))
+        strike = NodeStrike(result.at, job.id, job.attempt, MOVE_CAUSE, job.spec.bundle or job.id, JobSubmitter(job.project, job.user))
         change.set(strikes=(*change.record.strikes, strike))
         change.log(NodeReason.STRIKE, f"{job.id} {'was slow' if result.is_for_speed else 'kept failing'} here, and is well on another node")
 
 
-def faults_of_jobs(records: Iterable[NodeRecord]) -> set[Strike]:
+def find_excused_strikes(records: Iterable[NodeRecord]) -> set[NodeStrike]:
     """Return the strikes whose program failed the same way on another node, within an hour or two. Then it is the likelier cause."""
     strikes = [(record.name, strike) for record in records for strike in record.strikes if strike.cause != "node_lost"]
     nodes: dict[tuple[str, str, float], set[str]] = {}
@@ -87,21 +87,21 @@ def faults_of_jobs(records: Iterable[NodeRecord]) -> set[Strike]:
     return {strike for _, strike in strikes if len(nodes[strike.program, strike.cause, strike.at // HOUR]) > 1}
 
 
-def _once_per_outage(strikes: Iterable[Strike]) -> list[Strike]:
+def _once_per_outage(strikes: Iterable[NodeStrike]) -> list[NodeStrike]:
     """Every job on a node reports its loss. Keep only the first report."""
-    kept: list[Strike] = []
+    kept: list[NodeStrike] = []
     for strike in strikes:
         if not any({strike.cause, other.cause} <= LOSS_CAUSES and abs(strike.at - other.at) < SAME_OUTAGE_S for other in kept):
             kept.append(strike)
     return kept
 
 
-def score(strikes: Iterable[Strike], now: float) -> float:
+def score_strikes(strikes: Iterable[NodeStrike], now: float) -> float:
     """Return the number of different jobs in ``strikes`` (oldest first), each weighted by the age of its newest strike."""
     return sum({strike.job_id: 0.5 ** (max(0.0, now - strike.at) / HALF_LIFE_S) for strike in strikes}.values(), 0.0)
 
 
-def count_witnesses(strikes: Iterable[Strike]) -> int:
+def count_witnesses(strikes: Iterable[NodeStrike]) -> int:
     """Return how many independent parties gave these strikes. One project is one party, and so is one user."""
     submitters = {strike.submitter for strike in strikes if strike.submitter is not None}
     return min(len({one.project for one in submitters}), len({one.user for one in submitters}))
@@ -115,29 +115,29 @@ def barred_projects(record: NodeRecord, now: float) -> set[str]:
     return {strike.submitter.project for strike in launches if strike.submitter is not None}
 
 
-def judge(change: NodeChange, excused: Collection[Strike], others: int, is_needed: bool) -> None:
-    """Begin or end the conditions Suspect and Flapping. ``excused``: see ``faults_of_jobs``. ``others``: other nodes that take jobs.
+def judge_node(change: NodeChange, excused: Collection[NodeStrike], others: int, is_needed: bool) -> None:
+    """Begin or end the conditions Suspect and Flapping. ``excused``: see ``find_excused_strikes``. ``others``: other nodes that take jobs.
 
-    ``is_needed``: see ``availability.find_needed``."""
+    ``is_needed``: see ``availability.find_needed_nodes``."""
     record = change.record
     if not (record.strikes or record.losses or record.found):
         return
     if record.automatic is not None:
         others = KEEP_NODES  # it is out already
     strikes = _once_per_outage(strike for strike in record.strikes if strike not in excused)
-    change.set_condition(ServerCondition.SUSPECT, _suspect(strikes, others, change.now))
-    change.set_condition(ServerCondition.FLAPPING, _flapping(record, 0 if is_needed else others, change.now))
+    change.set_condition(ServerCondition.SUSPECT, _detect_suspect(strikes, others, change.now))
+    change.set_condition(ServerCondition.FLAPPING, _detect_flapping(record, 0 if is_needed else others, change.now))
 
 
-def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | None:
+def _detect_suspect(strikes: Sequence[NodeStrike], others: int, now: float) -> Condition | None:
     launches = [strike for strike in strikes if strike.cause in LAUNCH_CAUSES]
     attempts = {(strike.job_id, strike.attempt) for strike in launches if now - strike.at < DAY}
     strong = [strike for strike in strikes if strike.cause in SUSPECT_AT_ONCE and now - strike.at < HALF_LIFE_S]
-    if score(launches, now) >= SUSPECT_SCORE or len(attempts) >= FAILED_LAUNCHES:
+    if score_strikes(launches, now) >= SUSPECT_SCORE or len(attempts) >= FAILED_LAUNCHES:
         strikes, keep, reason, what = launches, KEEP_NODES_AFTER_LAUNCHES, "FailedLaunches", "could not start"
         if count_witnesses(s for s in launches if s.cause == "cannot_start" and now - s.at < QUEUE_WINDOW_S) >= QUEUE_WITNESSES:
             keep = 0
-    elif score(strikes, now) >= SUSPECT_SCORE:
+    elif score_strikes(strikes, now) >= SUSPECT_SCORE:
         keep, reason, what = KEEP_NODES, "FailedJobs", "failed"
     elif strong:
         return _suspect_at_once(strong[-1], now)
@@ -151,14 +151,14 @@ def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | 
     return ServerCondition.SUSPECT.condition(_action(is_confirmed, others, keep), reason, message, remedy, now, evidence)
 
 
-def _suspect_at_once(strike: Strike, now: float) -> Condition:
+def _suspect_at_once(strike: NodeStrike, now: float) -> Condition:
     """It only warns, because one job can stage all of this."""
     job_id, message = strike.job_id, SUSPECT_AT_ONCE[strike.cause]
     remedy = f"Find the cause with `keepstep events {job_id}` and repair it."
     return ServerCondition.SUSPECT.condition(HealthAction.WARN, "FailedJobs", message, remedy, now, f"{job_id} ({strike.cause})")
 
 
-def _flapping(record: NodeRecord, others: int, now: float) -> Condition | None:
+def _detect_flapping(record: NodeRecord, others: int, now: float) -> Condition | None:
     # Ray misses short outages, and every job on the node reports the same one. So the witness that saw the most counts.
     reported = [strike for strike in record.strikes if strike.cause == "node_lost" and now - strike.at < FLAP_WINDOW_S]
     by_job = Counter(strike.job_id for strike in reported)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from orchestrator.core.notifications.messages import Notice, NoticeEvent
+from orchestrator.core.notifications.messages import NoticeEvent, Notification
 
 GATHER_S, MAX_GATHER_S = 30.0, 300.0  # after the newest notice of a topic; after its oldest
 BETWEEN_S = 1800.0  # two messages of one topic
@@ -26,18 +26,20 @@ CORDONS = (NoticeEvent.NODE_CORDONED, NoticeEvent.NODE_DRAINING, NoticeEvent.NOD
 
 
 @dataclass(frozen=True)
-class Digest:
+class NotificationDigest:
     """``notice`` speaks for the ``parts``. ``keys``: their topic and episodes."""
 
-    notice: Notice
-    parts: tuple[Notice, ...] = ()
+    notice: Notification
+    parts: tuple[Notification, ...] = ()
     keys: tuple[str, ...] = ()
 
 
-def plan_digests(waiting: Sequence[Notice], heard: Mapping[str, float], now: float) -> tuple[list[Digest], list[Notice]]:
+def plan_digests(
+    waiting: Sequence[Notification], heard: Mapping[str, float], now: float
+) -> tuple[list[NotificationDigest], list[Notification]]:
     """Return what to send now, and the repeats to delete. ``heard``: when the target last got each topic and episode."""
-    episodes = set(recent(heard, now))
-    batches: dict[str | int, list[Notice]] = {}
+    episodes = set(keep_recent_episodes(heard, now))
+    batches: dict[str | int, list[Notification]] = {}
     repeats, run = [], 0
     for index, notice in enumerate(waiting):
         if notice.event not in CORDONS or notice.event != waiting[run].event:
@@ -51,17 +53,17 @@ def plan_digests(waiting: Sequence[Notice], heard: Mapping[str, float], now: flo
     return [_merge(batch) for key, batch in batches.items() if isinstance(key, int) or _is_due(batch, heard.get(key), now)], repeats
 
 
-def recent(heard: Mapping[str, float], now: float) -> dict[str, float]:
+def keep_recent_episodes(heard: Mapping[str, float], now: float) -> dict[str, float]:
     return {key: at for key, at in heard.items() if abs(now - at) < EPISODE_S}
 
 
-def _is_due(batch: Sequence[Notice], sent_at: float | None, now: float) -> bool:
+def _is_due(batch: Sequence[Notification], sent_at: float | None, now: float) -> bool:
     """Distances count in both directions, because an earlier leader may have had another clock."""
     is_complete = abs(now - batch[-1].at) >= GATHER_S or abs(now - batch[0].at) >= MAX_GATHER_S
     return is_complete and (sent_at is None or abs(now - sent_at) >= BETWEEN_S)
 
 
-def _merge(batch: Sequence[Notice]) -> Digest:
+def _merge(batch: Sequence[Notification]) -> NotificationDigest:
     """The message has the newest id. A retry that has grown must not look like a duplicate."""
     first = batch[0]
     others = [*dict.fromkeys((notice.event, notice.node or notice.job_id or "") for notice in batch)][1:]
@@ -70,4 +72,6 @@ def _merge(batch: Sequence[Notice]) -> Digest:
         names = [name for each, name in others if each == event]
         text += f"\n{event} also for {len(names)} more: {', '.join(names[:MAX_NAMED])}{', ...' * (len(names) > MAX_NAMED)}"
     keys = filter(None, (TOPICS.get(first.event), *(notice.episode for notice in batch)))
-    return Digest(replace(first, id=batch[-1].id, text=text, others=tuple(name for _, name in others)), tuple(batch), tuple(keys))
+    return NotificationDigest(
+        replace(first, id=batch[-1].id, text=text, others=tuple(name for _, name in others)), tuple(batch), tuple(keys)
+    )

@@ -12,11 +12,11 @@ from enum import StrEnum
 
 from keepstep.protocol.sanitizing import cut_text
 from keepstep.reasons import CONTROL, EventReason, Reason
-from orchestrator.core.access.permissions import AuditEntry
-from orchestrator.core.actions import JobStep
+from orchestrator.core.access.permissions import AuditRecord
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.pauses import is_long_pause
 from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.records import DAY, KEEPSTEP, NodeEvent, NodeReason
+from orchestrator.core.nodes.records import DAY, KEEPSTEP, NodeEventRecord, NodeReason
 
 
 class NoticeEvent(StrEnum):
@@ -66,7 +66,7 @@ ADVICE = {
 
 
 @dataclass(frozen=True)
-class Notice:
+class Notification:
     """One message for all targets that want it. ``at``: Unix seconds. Without a project, only targets for all projects get it."""
 
     at: float
@@ -86,22 +86,22 @@ class Notice:
         return f"msg_{self.id or 0}_{round(self.at * 1000)}"
 
 
-def about_nodes(events: Iterable[NodeEvent]) -> list[Notice]:
-    notices = (Notice(e.at, e.reason, TEXTS[e.reason].format_map(vars(e)), e.node) for e in events if e.reason in TEXTS)
+def build_node_notifications(events: Iterable[NodeEventRecord]) -> list[Notification]:
+    notices = (Notification(e.at, e.reason, TEXTS[e.reason].format_map(vars(e)), e.node) for e in events if e.reason in TEXTS)
     return [replace(notice, episode=f"{notice.node} lost") if notice.event == NodeReason.LOST else notice for notice in notices]
 
 
-def about_job(step: JobStep) -> list[Notice]:
+def build_job_notifications(step: JobUpdate) -> list[Notification]:
     """Return notices if the job seems wrong or slow, no longer saves or trains, succeeds or fails.
 
     They leave out the job's message, which may quote the script's output. A sweep or study speaks for its members, unless one
     now waits for its user or suffers an outage."""
     job = step.job
-    notices: list[Notice] = []
+    notices: list[Notification] = []
 
     def add(at: float, event: NoticeEvent, text: str) -> None:
         if not job.member_of or job.is_paused_by_verification or event in (NoticeEvent.LONG_PAUSE, NoticeEvent.SAVING_OVERDUE):
-            notices.append(Notice(at, event, text, job_id=job.id, project=job.project, episode=_episode(step, event)))
+            notices.append(Notification(at, event, text, job_id=job.id, project=job.project, episode=_episode(step, event)))
 
     reports = "is being suspended. It reports" if job.is_paused_by_verification else "reports"
     newest = {event.reason: event for event in step.events}
@@ -127,7 +127,7 @@ def about_job(step: JobStep) -> list[Notice]:
     return notices
 
 
-def _episode(step: JobStep, event: NoticeEvent) -> str | None:
+def _episode(step: JobUpdate, event: NoticeEvent) -> str | None:
     """A pause while checkpoints are overdue is the same outage. A job that now waits for its user is always news."""
     job = step.job
     lacks_checkpoints = job.backlog.lacks_checkpoints
@@ -141,17 +141,17 @@ def _episode(step: JobStep, event: NoticeEvent) -> str | None:
     return f"{job.id} {event} {job.paused_attempt}"
 
 
-def preemptions(step: JobStep) -> list[AuditEntry]:
+def audit_preemptions(step: JobUpdate) -> list[AuditRecord]:
     """Return entries for the audit log if the job preempts others, or was preempted. They never quote the job."""
     entries = []
     for event in step.events:
         if event.reason in (EventReason.PREEMPTING, Reason.PREEMPTED) and event.source_seq is None:
             detail = event.message if event.source == CONTROL else f"attempt {event.attempt} has left its nodes, and the job waits again"
-            entries.append(AuditEntry(event.at, KEEPSTEP, event.reason, step.job.id, step.job.project, detail=detail))
+            entries.append(AuditRecord(event.at, KEEPSTEP, event.reason, step.job.id, step.job.project, detail=detail))
     return entries
 
 
-def own_cordons(events: Iterable[NodeEvent]) -> list[AuditEntry]:
+def audit_automatic_cordons(events: Iterable[NodeEventRecord]) -> list[AuditRecord]:
     """Return entries for the audit log if KeepStep itself takes a node out or back."""
     own = (e for e in events if e.actor == KEEPSTEP and e.reason in (NodeReason.CORDONED, NodeReason.DRAINING, NodeReason.UNCORDONED))
-    return [AuditEntry(e.at, KEEPSTEP, e.reason, e.node or "", detail=e.message) for e in own]
+    return [AuditRecord(e.at, KEEPSTEP, e.reason, e.node or "", detail=e.message) for e in own]

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, replace
 from urllib.parse import unquote
 
 from orchestrator.core.access.permissions import ALL_PROJECTS
-from orchestrator.core.notifications.digests import recent
-from orchestrator.core.notifications.messages import Notice, NoticeEvent
+from orchestrator.core.notifications.digests import keep_recent_episodes
+from orchestrator.core.notifications.messages import NoticeEvent, Notification
 
 FIRST_RETRY_S, LONGEST_RETRY_S = 4.0, 300.0
 GIVE_UP_S = 86400.0
@@ -19,25 +19,68 @@ WEBHOOKS = ("https", "http")
 MAIL = ("mailtos", "mailto")
 # We list what is allowed, because Apprise also has schemes that act on the server's machine: dbus, syslog, macosx and more.
 CHATS = (
-    "slack", "discord", "workflows", "gchat", "mmosts", "mmost", "rockets", "rocket", "zulip", "matrixs", "matrix", "tgram", "ntfys", "ntfy"
-)  # fmt: skip
+    "slack",
+    "discord",
+    "workflows",
+    "gchat",
+    "mmosts",
+    "mmost",
+    "rockets",
+    "rocket",
+    "zulip",
+    "matrixs",
+    "matrix",
+    "tgram",
+    "ntfys",
+    "ntfy",
+)
 # The same for its options: template, attach, pgppub and others read a local file, and could send the server's token away.
 OPTIONS = (
-    "to", "cc", "bcc", "from", "name", "reply", "smtp", "user", "pass", "mode", "verify",
-    "token", "channel", "team", "botname", "thread", "topic", "priority", "image", "api-version", "pa", "route",
-)  # fmt: skip
+    "to",
+    "cc",
+    "bcc",
+    "from",
+    "name",
+    "reply",
+    "smtp",
+    "user",
+    "pass",
+    "mode",
+    "verify",
+    "token",
+    "channel",
+    "team",
+    "botname",
+    "thread",
+    "topic",
+    "priority",
+    "image",
+    "api-version",
+    "pa",
+    "route",
+)
 
 CLUSTER_EVENTS = (NoticeEvent.BREAKER_TRIPPED, NoticeEvent.BREAKER_RESET, NoticeEvent.NO_NODE_LEFT)
 SETTING = "webhook_url"  # the name of the target that stands for this setting
 SETTING_EVENTS = (
-    NoticeEvent.JOB_FAILED, NoticeEvent.CURVE_JUMPED, NoticeEvent.NODE_CORDONED, NoticeEvent.NODE_DRAINING, NoticeEvent.NODE_UNCORDONED,
-    NoticeEvent.NODE_LOST, NoticeEvent.RESUME_DIFFERS, NoticeEvent.LONG_PAUSE, NoticeEvent.SAVING_OVERDUE, NoticeEvent.DIVERGED,
-    NoticeEvent.REPLICAS_DIFFER, NoticeEvent.SLOWDOWN, *CLUSTER_EVENTS,
-)  # fmt: skip
+    NoticeEvent.JOB_FAILED,
+    NoticeEvent.CURVE_JUMPED,
+    NoticeEvent.NODE_CORDONED,
+    NoticeEvent.NODE_DRAINING,
+    NoticeEvent.NODE_UNCORDONED,
+    NoticeEvent.NODE_LOST,
+    NoticeEvent.RESUME_DIFFERS,
+    NoticeEvent.LONG_PAUSE,
+    NoticeEvent.SAVING_OVERDUE,
+    NoticeEvent.DIVERGED,
+    NoticeEvent.REPLICAS_DIFFER,
+    NoticeEvent.SLOWDOWN,
+    *CLUSTER_EVENTS,
+)
 
 
 @dataclass(frozen=True)
-class Health:
+class DeliveryHealth:
     """How sending to a target went. Times are Unix seconds."""
 
     sent_at: float | None = None
@@ -59,22 +102,24 @@ class Health:
 
 
 @dataclass(frozen=True)
-class Result:
+class DeliveryResult:
     """One try to send. ``error``: empty if it worked. ``is_final``: the notice is dropped instead of sent again."""
 
     at: float
     error: str = ""
     is_final: bool = False
 
-    def added_to(self, health: Health, keys: tuple[str, ...] = ()) -> Health:
+    def added_to(self, health: DeliveryHealth, keys: tuple[str, ...] = ()) -> DeliveryHealth:
         if not self.error:
-            return replace(health, sent_at=self.at, failures=0, heard=recent(health.heard, self.at) | dict.fromkeys(keys, self.at))
+            return replace(
+                health, sent_at=self.at, failures=0, heard=keep_recent_episodes(health.heard, self.at) | dict.fromkeys(keys, self.at)
+            )
         failures = 0 if self.is_final else health.failures + 1
         return replace(health, failed_at=self.at, error=self.error, failures=failures, dropped=health.dropped + self.is_final)
 
 
 @dataclass(frozen=True)
-class Target:
+class NotificationReceiver:
     """``events``: empty for all. ``service``: the scheme of its URL. ``sealed``: its URL and signing secret; None for the setting."""
 
     name: str
@@ -83,16 +128,16 @@ class Target:
     service: str
     sealed: str | None
     created_at: float
-    health: Health = field(default_factory=Health)
+    health: DeliveryHealth = field(default_factory=DeliveryHealth)
     id: int | None = None  # assigned by the store, never used twice
     created_with: str | None = None  # id of the token with which it ends; None: the server's own
 
-    def wants(self, notice: Notice) -> bool:
+    def wants(self, notice: Notification) -> bool:
         concerns = self.project in (ALL_PROJECTS, notice.project, *notice.affected)
         return concerns and (not self.events or notice.event in self.events)
 
 
-def service_of(url: str) -> str:
+def url_scheme(url: str) -> str:
     return url.partition("://")[0].lower()
 
 
@@ -100,9 +145,9 @@ def url_problem(url: str) -> str | None:
     """Return why a target may not have this URL; None if it may. The text never quotes the URL."""
     if len(url) > MAX_URL or not re.fullmatch(r"[!-~]+", url):
         return f"must have 1 to {MAX_URL} ASCII characters and no spaces; write a space as %20"
-    if "://" not in url or service_of(url) not in (*WEBHOOKS, *MAIL, *CHATS):
+    if "://" not in url or url_scheme(url) not in (*WEBHOOKS, *MAIL, *CHATS):
         return f"must start with one of {', '.join(f'{name}://' for name in (*WEBHOOKS, *MAIL, *CHATS))}"
-    if service_of(url) in WEBHOOKS:
+    if url_scheme(url) in WEBHOOKS:
         return None
     for number, option in enumerate(re.split("[?&;]", url)[1:], 1):
         if option and unquote(option.partition("=")[0]).lower() not in OPTIONS:

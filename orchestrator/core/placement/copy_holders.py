@@ -17,16 +17,16 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from keepstep.reasons import EventReason
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.insights.work_at_risk import explain_missing_copy
 from orchestrator.core.model.claims import CopyObstacle, CopySite
-from orchestrator.core.model.entities import Attempt, Event, Job, Node, NodeState, Wish, World
-from orchestrator.core.model.node_labels import Selector
-from orchestrator.core.model.resources import ROUNDING, Need, need_per_node
+from orchestrator.core.model.entities import Attempt, ClusterView, Job, JobEvent, Node, NodeState, Wish
+from orchestrator.core.model.node_labels import NodeSelector
+from orchestrator.core.model.resources import ROUNDING, NodeRequirements, node_requirements
 from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.core.placement.node_capacity import rooms
+from orchestrator.core.placement.node_capacity import list_node_capacities
 from orchestrator.core.placement.requests import node_report
-from orchestrator.core.scheduling.pool import Pool
+from orchestrator.core.scheduling.pool import NodePool
 from workers.contract.messages import NodePlace, NodeReport
 
 AGENT_GB = 0.1  # for the holder's process
@@ -41,7 +41,7 @@ SAME_RACK, CANNOT_TAKE_OVER = 8, 4
 
 
 @dataclass(slots=True)
-class _Copy:
+class _CopyAssignment:
     """One job's copy during a pass. ``report``: None if its coordinator is silent or ending. ``why_left``: its holder, in this pass."""
 
     job: Job
@@ -74,7 +74,9 @@ class _Copy:
         self.site = replace(self.site, holder=None, is_acknowledged=False, shares_machine=False, withdrawn=withdrawn)
 
 
-def assign_holders(steps: Mapping[str, JobStep], world: World, placed: Mapping[str, Sequence[str]], now: float) -> dict[str, JobStep]:
+def assign_holders(
+    steps: Mapping[str, JobUpdate], world: ClusterView, placed: Mapping[str, Sequence[str]], now: float
+) -> dict[str, JobUpdate]:
     """Return the steps of the jobs whose copy changes. ``placed``: by job, the ids of the nodes that it gets in this pass."""
     if world.nodes is None:
         return {}
@@ -92,18 +94,18 @@ def assign_holders(steps: Mapping[str, JobStep], world: World, placed: Mapping[s
     for node_id in held.keys() & nodes.keys():
         spare_gb[node_id] = _give_way(held[node_id], spare_gb[node_id], placed)
     if seeking := [copy for copy in copies if not copy.site.holder and copy.site.memory_gb and copy.trains]:
-        candidates = _Candidates(world, copies, spare_gb)
+        candidates = _HolderCandidates(world, copies, spare_gb)
         for copy in _take_turns(seeking, now):
             candidates.appoint(copy)
     return {copy.job.id: _record(steps[copy.job.id], copy, now) for copy in copies if copy.site != copy.job.turn.copy}
 
 
-def _find_copy(job: Job, attempt: Attempt, world: World) -> _Copy | None:
+def _find_copy(job: Job, attempt: Attempt, world: ClusterView) -> _CopyAssignment | None:
     """Return the copy that a job has or wants, with the news of its report. A size of 0 means that it no longer wants one."""
     report, site = node_report(job, attempt, world), job.copy_site
     if attempt.state is AttemptState.ENDED or not (site or (report and report.copy_bytes)):
         return None
-    copy = _Copy(job, attempt, report, site or CopySite(attempt.number, 0.0))
+    copy = _CopyAssignment(job, attempt, report, site or CopySite(attempt.number, 0.0))
     if (last_state_on := _find_last_state(attempt, copy.site, world)) != copy.site.last_state_on:
         copy.site = replace(copy.site, last_state_on=last_state_on)
     if report is None or not copy.trains:
@@ -119,7 +121,7 @@ def _find_copy(job: Job, attempt: Attempt, world: World) -> _Copy | None:
     return copy
 
 
-def _find_last_state(attempt: Attempt, site: CopySite, world: World) -> str | None:
+def _find_last_state(attempt: Attempt, site: CopySite, world: ClusterView) -> str | None:
     """Return the id of the holder that has the last good state, also while the attempt ends. A job can only name its own holders."""
     view = world.groups.get((attempt.job_id, attempt.number))
     if view is None or view.report is None or view.report.nodes is None or view.report.version < attempt.report_version:
@@ -129,7 +131,7 @@ def _find_last_state(attempt: Attempt, site: CopySite, world: World) -> str | No
     return named if named in (holder, *site.withdrawn, site.last_state_on) else None
 
 
-def _count_unreserved(steps: Mapping[str, JobStep], world: World, placed: Mapping[str, Sequence[str]]) -> dict[str, float]:
+def _count_unreserved(steps: Mapping[str, JobUpdate], world: ClusterView, placed: Mapping[str, Sequence[str]]) -> dict[str, float]:
     """Return the GiB of each node that neither our jobs nor other users of Ray have reserved."""
     reserved: dict[str, float] = defaultdict(float)
     for attempt in world.attempts.values():
@@ -141,7 +143,7 @@ def _count_unreserved(steps: Mapping[str, JobStep], world: World, placed: Mappin
     return {node.id: max(0.0, min(node.memory_gb - reserved[node.id], node.free_memory_gb)) for node in world.nodes or ()}
 
 
-def _find_fault(copy: _Copy, nodes: Mapping[str, Node], world: World) -> str | None:
+def _find_fault(copy: _CopyAssignment, nodes: Mapping[str, Node], world: ClusterView) -> str | None:
     """Return why the holder's node can no longer keep the copy."""
     holder, report = copy.site.holder, copy.report
     if holder is None or report is None:
@@ -160,7 +162,7 @@ def _find_fault(copy: _Copy, nodes: Mapping[str, Node], world: World) -> str | N
     return "may not keep a copy of this size" if copy.is_too_large else None
 
 
-def _give_way(copies: Sequence[_Copy], spare_gb: float, placed: Mapping[str, Sequence[str]]) -> float:
+def _give_way(copies: Sequence[_CopyAssignment], spare_gb: float, placed: Mapping[str, Sequence[str]]) -> float:
     """Withdraw those of one node's copies that no longer fit, and return the GiB that are left. Large ones go first, last states last."""
     if (left_gb := spare_gb - sum(copy.site.memory_gb for copy in copies)) >= 0:
         return left_gb
@@ -176,7 +178,7 @@ def _give_way(copies: Sequence[_Copy], spare_gb: float, placed: Mapping[str, Seq
     return spare_gb
 
 
-def _take_turns(seeking: Sequence[_Copy], now: float) -> list[_Copy]:
+def _take_turns(seeking: Sequence[_CopyAssignment], now: float) -> list[_CopyAssignment]:
     """Return those that search in this pass: first the new ones, then each second others of those that have found nothing."""
     new = [copy for copy in seeking if copy.site.obstacle is None]
     refused = [copy for copy in seeking if copy.site.obstacle is not None]
@@ -184,14 +186,14 @@ def _take_turns(seeking: Sequence[_Copy], now: float) -> list[_Copy]:
     return (new + refused[first:] + refused[:first])[:MOST_SEARCHES]
 
 
-class _Candidates:
+class _HolderCandidates:
     """The nodes that take jobs, as arrays in the order of their pool."""
 
-    def __init__(self, world: World, copies: Sequence[_Copy], spare_gb: Mapping[str, float]) -> None:
+    def __init__(self, world: ClusterView, copies: Sequence[_CopyAssignment], spare_gb: Mapping[str, float]) -> None:
         usable = {node.id: node for node in world.nodes or () if not node.outdated and node.deadline is None}
         self._world = world
         self._addresses = {node.id: node.address for node in world.nodes or ()}
-        self._pool = Pool(rooms(usable.values(), (), {}))  # Ray's view of the free room is enough for a preference
+        self._pool = NodePool(list_node_capacities(usable.values(), (), {}))  # Ray's view of the free room is enough for a preference
         nodes = [usable[room.id] for room in self._pool.nodes]
         counts = Counter(copy.site.holder.node_id for copy in copies if copy.site.holder)
         unused_gb = {node.id: node.memory_gb * (FULL_PERCENT - world.memory_percent.get(node.name, 0.0)) / 100 for node in nodes}
@@ -205,7 +207,7 @@ class _Candidates:
         self._spare_gb = np.array([spare_gb[node.id] for node in nodes], float)
         self._unused_gb = np.array([unused_gb[node.id] for node in nodes], float)
 
-    def appoint(self, copy: _Copy) -> None:
+    def appoint(self, copy: _CopyAssignment) -> None:
         """Give the copy a holder, or the reason why it has none."""
         choice = CopyObstacle.TOO_LARGE if copy.is_too_large else self._choose(copy)
         if isinstance(choice, CopyObstacle):
@@ -219,13 +221,17 @@ class _Candidates:
         copy.site = replace(copy.site, holder=holder, obstacle=None, shares_machine=shares_machine)
         copy.attempt = replace(copy.attempt, nodes_added=copy.attempt.nodes_added + 1)
 
-    def _choose(self, copy: _Copy) -> int | CopyObstacle:
+    def _choose(self, copy: _CopyAssignment) -> int | CopyObstacle:
         """Return the column of the best node. Labels may say where a job's data can go, but a copy needs no GPU of any type."""
         if copy.report is None or len(copy.lineup) != 1 or not self._pool.nodes:
             return CopyObstacle.NO_NODE
-        pool, own, need = self._pool, copy.lineup[0], need_per_node(copy.job.spec.resources)
+        pool, own, need = self._pool, copy.lineup[0], node_requirements(copy.job.spec.resources)
         barred = copy.report.shunned.union(self._world.barred.get(copy.job.project, ()))
-        allowed = pool.with_room(Need((), Selector(labels=need.selector.labels)), barred) & self._checked & (self._machines != own.name)
+        allowed = (
+            pool.nodes_with_capacity(NodeRequirements((), NodeSelector(labels=need.selector.labels)), barred)
+            & self._checked
+            & (self._machines != own.name)
+        )
         if not allowed.any():
             return CopyObstacle.NO_NODE
         spares = pool.mask(place.node_id for place in copy.attempt.nodes)
@@ -237,19 +243,19 @@ class _Candidates:
         columns = np.flatnonzero(fitting & ~failed)
         if not len(columns) or failed.sum() >= MOST_FAILED:
             return CopyObstacle.FAILED
-        load = self._counts + SAME_RACK * (self._racks == own.rack) + CANNOT_TAKE_OVER * ~(spares | pool.with_room(need))
+        load = self._counts + SAME_RACK * (self._racks == own.rack) + CANNOT_TAKE_OVER * ~(spares | pool.nodes_with_capacity(need))
         best = columns[load[columns] == load[columns].min()]
         return int(best[room_gb[best].argmax()])
 
 
-def _record(step: JobStep, copy: _Copy, now: float) -> JobStep:
+def _record(step: JobUpdate, copy: _CopyAssignment, now: float) -> JobUpdate:
     job = replace(copy.job, turn=replace(copy.job.turn, copy=copy.site if copy.site.memory_gb else None))
     text = _describe_change(copy)
-    events = (Event(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=copy.attempt.number),) if text else ()
+    events = (JobEvent(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=copy.attempt.number),) if text else ()
     return replace(step, job=job, attempt=copy.attempt, events=step.events + events, changed=True)
 
 
-def _describe_change(copy: _Copy) -> str | None:
+def _describe_change(copy: _CopyAssignment) -> str | None:
     """The first holder is routine, and so is the lack of one on a single machine."""
     holder, before = copy.site.holder, copy.job.copy_site
     if not copy.why_left:

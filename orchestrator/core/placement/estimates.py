@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from keepstep.reasons import Reason
-from orchestrator.core.lifecycle.inactive_jobs import run_limit
-from orchestrator.core.model.entities import Attempt, Job, trains
-from orchestrator.core.model.resources import Need, need_per_node
+from orchestrator.core.lifecycle.inactive_jobs import run_deadline
+from orchestrator.core.model.entities import Attempt, Job, is_training
+from orchestrator.core.model.resources import NodeRequirements, node_requirements
 from orchestrator.core.model.states import JobState
-from orchestrator.core.scheduling.pool import Pool
+from orchestrator.core.scheduling.pool import NodePool
 
 HORIZON_S = 10 * 365 * 86400.0  # a later end means that success.steps is not meant to be reached
 QUEUE_DEPTH = 100  # jobs further back get no estimate
@@ -20,9 +20,9 @@ DRIFT, DRIFT_S = 0.1, 5.0  # a saved estimate stays until it is off by this shar
 
 
 @dataclass(frozen=True, order=True)
-class _Vacancy:
+class _ExpectedVacancy:
     at: float
-    need: Need = field(compare=False)
+    need: NodeRequirements = field(compare=False)
     nodes: Sequence[str] = field(compare=False)
 
 
@@ -37,14 +37,14 @@ def remaining_s(job: Job) -> float | None:
 
 def steps_per_second(job: Job) -> float | None:
     """Return the recent speed of a job that is training."""
-    return job.pace.steps_per_second if trains(job) else None
+    return job.pace.steps_per_second if is_training(job) else None
 
 
 def estimated_end(job: Job, now: float) -> float | None:
     """Return when a running job will reach ``success.steps``, or its time limit if that comes first. Unix seconds."""
-    if not trains(job) or (seconds := remaining_s(job)) is None:
+    if not is_training(job) or (seconds := remaining_s(job)) is None:
         return None
-    return min(now + seconds, run_limit(job) or now + seconds)
+    return min(now + seconds, run_deadline(job) or now + seconds)
 
 
 def estimated_start(job: Job, now: float) -> float | None:
@@ -53,30 +53,30 @@ def estimated_start(job: Job, now: float) -> float | None:
     return max(at, now) if at is not None and at > now - DRIFT_S and job.reason == Reason.WAITING_FOR_ROOM else None
 
 
-def estimated_starts(queue: Iterable[Job], running: Iterable[tuple[Job, Attempt]], pool: Pool, now: float) -> dict[str, float]:
+def estimate_starts(queue: Iterable[Job], running: Iterable[tuple[Job, Attempt]], pool: NodePool, now: float) -> dict[str, float]:
     """Return by id when the jobs of ``queue`` will start. ``running``: the jobs that will keep their nodes. ``pool``: an outlook."""
     vacancies, starts = _vacancies(running, now), dict[str, float]()
     queue = list(queue) if vacancies else []
     for on_gpus in (True, False) if queue else ():  # the two kinds rarely wait for each other
         first = list(islice((job for job in queue if bool(job.spec.resources.gpus_per_node) is on_gpus), QUEUE_DEPTH))
-        for nodes, rivals in _rivals(first, pool):
+        for nodes, rivals in _group_competing_jobs(first, pool):
             ids = {job.id for job in rivals}
             own = [vacancy for vacancy in vacancies if not nodes.isdisjoint(vacancy.nodes)]
-            starts |= _play([job for job in first if job.id in ids], pool.snapshot(), own, now)
+            starts |= _simulate_queue([job for job in first if job.id in ids], pool.snapshot(), own, now)
     return starts
 
 
-def steady(job: Job, at: float, now: float) -> float:
+def stabilize_estimate(job: Job, at: float, now: float) -> float:
     """Return the job's saved estimate if ``at`` is close to it, so that it is not saved again in each pass."""
     saved = job.estimated_start_at
     return saved if saved is not None and abs(saved - at) < max(DRIFT_S, DRIFT * (at - now)) else at
 
 
-def _rivals(queue: list[Job], pool: Pool) -> list[tuple[set[str], list[Job]]]:
+def _group_competing_jobs(queue: list[Job], pool: NodePool) -> list[tuple[set[str], list[Job]]]:
     """Split the queue into sets of jobs that compete for nodes, each with these nodes. A job for A100s never waits for one for H100s."""
-    alike: dict[tuple[Need, int], list[Job]] = {}
+    alike: dict[tuple[NodeRequirements, int], list[Job]] = {}
     for job in queue:
-        alike.setdefault((need_per_node(job.spec.resources), job.spec.resources.nodes), []).append(job)
+        alike.setdefault((node_requirements(job.spec.resources), job.spec.resources.nodes), []).append(job)
     found: list[tuple[set[str], list[Job]]] = []
     for (need, count), jobs in alike.items():
         nodes, apart = pool.usable(need, count), []
@@ -90,37 +90,37 @@ def _rivals(queue: list[Job], pool: Pool) -> list[tuple[set[str], list[Job]]]:
     return found
 
 
-def _play(queue: list[Job], pool: Pool, vacancies: list[_Vacancy], now: float) -> dict[str, float]:
+def _simulate_queue(queue: list[Job], pool: NodePool, vacancies: list[_ExpectedVacancy], now: float) -> dict[str, float]:
     """Play the queue forward. A job whose end is unknown keeps its nodes, so the first job that needs them ends the estimates."""
     at, starts = now, dict[str, float]()
     for job in queue:
-        need = need_per_node(job.spec.resources)
+        need = node_requirements(job.spec.resources)
         while (nodes := pool.take(need, job.spec.resources.nodes, (), job.spec.resources.spare_nodes)) is None:
             if not vacancies:
                 return starts
             vacancy = heapq.heappop(vacancies)
             pool.give_back((vacancy.need, node) for node in vacancy.nodes)
             at = max(at, vacancy.at)
-        starts[job.id] = steady(job, at, now)
+        starts[job.id] = stabilize_estimate(job, at, now)
         if (end := _end_if_started(job, at)) is not None:
-            heapq.heappush(vacancies, _Vacancy(end, need, nodes))
+            heapq.heappush(vacancies, _ExpectedVacancy(end, need, nodes))
     return starts
 
 
 def _end_if_started(job: Job, at: float) -> float | None:
     """Return when a waiting job reaches its steps or its time limit, if it starts at ``at``."""
     ends = [at + seconds for seconds in (remaining_s(job), job.spec.timeouts.run_s) if seconds is not None]
-    return min(filter(None, (*ends, run_limit(job))), default=None)
+    return min(filter(None, (*ends, run_deadline(job))), default=None)
 
 
 def expected_end(job: Job, now: float) -> float | None:
     """Like ``estimated_end``, or else the job's time limit."""
-    return (estimated_end(job, now) or run_limit(job)) if job.state is JobState.RUNNING else None
+    return (estimated_end(job, now) or run_deadline(job)) if job.state is JobState.RUNNING else None
 
 
-def _vacancies(running: Iterable[tuple[Job, Attempt]], now: float) -> list[_Vacancy]:
+def _vacancies(running: Iterable[tuple[Job, Attempt]], now: float) -> list[_ExpectedVacancy]:
     return sorted(
-        _Vacancy(at, need_per_node(job.spec.resources), [place.node_id for place in attempt.nodes])
+        _ExpectedVacancy(at, node_requirements(job.spec.resources), [place.node_id for place in attempt.nodes])
         for job, attempt in running
         if (at := expected_end(job, now)) is not None
     )

@@ -12,16 +12,16 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from keepstep.reasons import EventReason
-from orchestrator.core.actions import GrantNodes, JobStep
-from orchestrator.core.lifecycle.group_spec import Roots, group_spec
+from orchestrator.core.actions import GrantNodes, JobUpdate
+from orchestrator.core.lifecycle.group_spec import StorageLayout, build_group_spec
 from orchestrator.core.lifecycle.preemptibility import asks_again_at
-from orchestrator.core.lifecycle.trial_moves import find_unwanted
-from orchestrator.core.model.claims import Eviction, Remedy
-from orchestrator.core.model.entities import Attempt, Event, Job, Node, Wish, World
-from orchestrator.core.model.holds import hold
-from orchestrator.core.placement.queue import Decided
-from orchestrator.core.placement.requests import can_vacate, node_report, unacknowledged
-from orchestrator.core.scheduling.explanations import making_room
+from orchestrator.core.lifecycle.trial_moves import find_unwanted_node
+from orchestrator.core.model.claims import EvictionKind, PlannedEviction
+from orchestrator.core.model.entities import Attempt, ClusterView, Job, JobEvent, Node, Wish
+from orchestrator.core.model.holds import find_hold
+from orchestrator.core.placement.queue import QueueDecision
+from orchestrator.core.placement.requests import can_vacate, node_report, unacknowledged_nodes
+from orchestrator.core.scheduling.explanations import describe_victims
 from workers.contract.messages import Grant, NodeReport, Vacate
 
 MOVE_S = 300.0  # a victim that has neither moved nor shrunk by then saves and waits instead
@@ -29,11 +29,13 @@ DEADLINE_MARGIN_S = 10.0  # besides two saves and three steps
 HOPELESS_S = 150.0  # this close to a deadline, a job does not wait for a replacement that is not even granted
 
 
-def grant_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, now: float, roots: Roots) -> dict[str, JobStep]:
+def grant_nodes(
+    steps: Mapping[str, JobUpdate], world: ClusterView, decided: QueueDecision, now: float, roots: StorageLayout
+) -> dict[str, JobUpdate]:
     """Return by job id the steps of running jobs that get new nodes, a claim, or actions that tell their coordinators."""
     if world.nodes is None:
         return {}
-    nodes, evictions, granted = {node.id: node for node in world.nodes}, _due(decided, now), dict[str, JobStep]()
+    nodes, evictions, granted = {node.id: node for node in world.nodes}, _find_due_evictions(decided, now), dict[str, JobUpdate]()
     closing = {node.id for node in world.nodes if node.wish is not Wish.SCHEDULABLE or node.deadline is not None}.union(world.sick)
     scheduled = {*decided.claims, *(decided.schedule.placed if decided.schedule else ())}
     for job_id, before in steps.items():
@@ -43,34 +45,34 @@ def grant_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, no
         if job_id in scheduled or before.job.turn.claim is not None:
             step = granted[job_id] = _with_claim(_with_nodes(before, decided, now), decided, now)
         assert step.attempt is not None
-        held = hold(step.job, world.sets, world.rules.projects, now)
+        held = find_hold(step.job, world.sets, world.rules.projects, now)
         if not held and job_id not in evictions and _is_undisturbed(step.job, step.attempt, report, closing):
             continue
         grant = _grant(step.attempt, report, nodes, world.sick)
         copy_holder = site.holder if (site := step.job.copy_site) else None
-        grant = replace(grant, unwanted=find_unwanted(step.job, step.attempt, now), copy_holder=copy_holder)
+        grant = replace(grant, unwanted=find_unwanted_node(step.job, step.attempt, now), copy_holder=copy_holder)
         if job_id in evictions:
-            grant = _evicted(grant, step.attempt, *evictions[job_id], now)
+            grant = _apply_eviction(grant, step.attempt, *evictions[job_id], now)
         if held and can_vacate(before.job, world):
             # Without a request in between, a job that could not save would never try again.
             grant = replace(grant, vacate=None if now < asks_again_at(step.job.turn) else Vacate(held.why, whole=True, urgent=True))
         if can_vacate(before.job, world) and (late := _before_deadline(step.job, step.attempt, report, nodes, now)) is not None:
             grant = replace(grant, vacate=late)
         if grant != _echoed_grant(report):
-            granted[job_id] = replace(step, actions=(*step.actions, GrantNodes(group_spec(step.job, step.attempt, roots), grant)))
+            granted[job_id] = replace(step, actions=(*step.actions, GrantNodes(build_group_spec(step.job, step.attempt, roots), grant)))
     return granted
 
 
-def with_claim_event(step: JobStep, before: Job, decided: Decided, now: float) -> JobStep:
+def with_claim_event(step: JobUpdate, before: Job, decided: QueueDecision, now: float) -> JobUpdate:
     """Record a preemption in the history of the job that gains from it, once the claim binds."""
     claim = step.job.turn.claim
     if claim is None or not claim.binds or claim == before.turn.claim:
         return step
-    event = Event(step.job.id, now, str(EventReason.PREEMPTING), making_room(claim, decided.jobs))
+    event = JobEvent(step.job.id, now, str(EventReason.PREEMPTING), describe_victims(claim, decided.jobs))
     return replace(step, events=(*step.events, event), changed=True)
 
 
-def _with_claim(step: JobStep, decided: Decided, now: float) -> JobStep:
+def _with_claim(step: JobUpdate, decided: QueueDecision, now: float) -> JobUpdate:
     claim = decided.claims.get(step.job.id)
     claim = claim if claim is not None and claim.evictions else None
     if claim == step.job.turn.claim:
@@ -80,18 +82,18 @@ def _with_claim(step: JobStep, decided: Decided, now: float) -> JobStep:
     )
 
 
-def _with_nodes(step: JobStep, decided: Decided, now: float) -> JobStep:
+def _with_nodes(step: JobUpdate, decided: QueueDecision, now: float) -> JobUpdate:
     job, attempt = step.job, step.attempt
     if decided.schedule is None or attempt is None or job.id not in decided.schedule.placed:
         return step
     new = decided.schedule.pool.places(decided.schedule.placed[job.id], job.spec.resources.nodes + attempt.nodes_added)
     text = f"the job was granted more nodes; warming up {', '.join(p.label for p in new)}"
-    event = Event(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=attempt.number)
+    event = JobEvent(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=attempt.number)
     attempt = replace(attempt, nodes=attempt.nodes + new, nodes_added=attempt.nodes_added + len(new))
     return replace(step, attempt=attempt, events=(*step.events, event), changed=True)
 
 
-def _due(decided: Decided, now: float) -> dict[str, tuple[Eviction, Job]]:
+def _find_due_evictions(decided: QueueDecision, now: float) -> dict[str, tuple[PlannedEviction, Job]]:
     """Return by victim the evictions of saved claims that are due, each with the job that claims."""
     claims = ((decided.jobs[job_id], claim) for job_id, claim in decided.claims.items() if claim.binds and claim.due_at <= now)
     return {eviction.job_id: (eviction, job) for job, claim in claims if claim == job.turn.claim for eviction in claim.evictions}
@@ -109,7 +111,7 @@ def _is_undisturbed(job: Job, attempt: Attempt, report: NodeReport, closing: Col
 def _grant(attempt: Attempt, report: NodeReport, nodes: Mapping[str, Node], sick: Mapping[str, str]) -> Grant:
     wishes = {place.index: nodes[place.node_id].wish for place in attempt.nodes if place.node_id in nodes}
     return Grant(
-        nodes=unacknowledged(attempt, report),
+        nodes=unacknowledged_nodes(attempt, report),
         draining=frozenset(index for index, wish in wishes.items() if wish is Wish.DRAINING),
         sick={place.index: sick[place.node_id] for place in attempt.nodes if place.node_id in sick},
         recalled=frozenset(index for index in report.idle if wishes.get(index) is Wish.CORDONED),
@@ -120,14 +122,14 @@ def _echoed_grant(report: NodeReport) -> Grant:
     return Grant(draining=report.draining, sick=report.sick, vacate=report.vacate, unwanted=report.unwanted, copy_holder=report.copy_holder)
 
 
-def _evicted(grant: Grant, attempt: Attempt, eviction: Eviction, claimant: Job, now: float) -> Grant:
+def _apply_eviction(grant: Grant, attempt: Attempt, eviction: PlannedEviction, claimant: Job, now: float) -> Grant:
     indexes = frozenset(place.index for place in attempt.nodes if place.node_id in eviction.nodes)
     if eviction.attempt != attempt.number or not indexes:
         return grant
-    if eviction.remedy is Remedy.SPARE:
+    if eviction.remedy is EvictionKind.SPARE:
         return replace(grant, recalled=grant.recalled | indexes)
     is_slow = claimant.turn.claim is not None and now - claimant.turn.claim.due_at > MOVE_S
-    vacate = Vacate(f"{claimant.id} of project {claimant.project} needs the room", whole=eviction.remedy is Remedy.SUSPEND or is_slow)
+    vacate = Vacate(f"{claimant.id} of project {claimant.project} needs the room", whole=eviction.remedy is EvictionKind.SUSPEND or is_slow)
     return replace(grant, vacate=vacate, draining=grant.draining if vacate.whole else grant.draining | indexes)
 
 
@@ -140,7 +142,7 @@ def _before_deadline(job: Job, attempt: Attempt, report: NodeReport, nodes: Mapp
         return None
     vacate = Vacate(f"node {name} goes away {datetime.fromtimestamp(deadline, UTC):%b %-d at %H:%M:%S} UTC", whole=True, urgent=True)
     needed_s = DEADLINE_MARGIN_S + 2 * job.turn.save_s + 3 * max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0)
-    lacking = report.missing - len(unacknowledged(attempt, report))
+    lacking = report.missing - len(unacknowledged_nodes(attempt, report))
     can_shrink = job.turn.elastic and job.spec.resources.nodes - lacking >= (job.spec.resources.min_nodes or job.spec.resources.nodes)
     is_hopeless = lacking > 0 and not can_shrink and job.turn.claim is None
     return vacate if report.vacate == vacate or deadline - now <= needed_s + HOPELESS_S * is_hopeless else None

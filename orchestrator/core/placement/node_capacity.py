@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from orchestrator.core.model.entities import Attempt, GroupView, Node, NodeState, Presence, Wish
-from orchestrator.core.model.resources import Room, room
+from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Node, NodeState, Wish
+from orchestrator.core.model.resources import Capacity, make_capacity
 from orchestrator.core.model.states import AttemptState
-from orchestrator.core.scheduling.pool import NodeRoom, Pool
+from orchestrator.core.scheduling.pool import NodeCapacity, NodePool
 
-Amounts = tuple[float, float, float]  # the arguments of ``room``
+ResourceAmounts = tuple[float, float, float]  # the arguments of ``make_capacity``
 
 
-def rooms(nodes: Iterable[Node], attempts: Iterable[Attempt], groups: Mapping[tuple[str, int], GroupView]) -> list[NodeRoom]:
+def list_node_capacities(
+    nodes: Iterable[Node], attempts: Iterable[Attempt], groups: Mapping[tuple[str, int], GroupView]
+) -> list[NodeCapacity]:
     """Return the free room of each ready node: neither reserved by an attempt nor used in Ray.
 
     Ray does not know groups that are still being created, so their share is subtracted from Ray's free resources too.
@@ -23,32 +25,32 @@ def rooms(nodes: Iterable[Node], attempts: Iterable[Attempt], groups: Mapping[tu
         if attempt.state is AttemptState.ENDED:
             continue
         view = groups.get((attempt.job_id, attempt.number))
-        in_ray = view is not None and view.presence is Presence.PRESENT
+        in_ray = view is not None and view.presence is GroupPresence.PRESENT
         for place in attempt.nodes:
             reserved.setdefault(place.node_id, []).append((attempt, in_ray))
     found = []
     for node in sorted(nodes, key=lambda n: n.id):
         if node.state is not NodeState.READY or node.wish is not Wish.SCHEDULABLE or node.cpus <= 0:  # a head may have no cores
             continue
-        free = _free_room(node, reserved.get(node.id, ()))
-        found.append(NodeRoom(node.id, room(node.cpus, node.gpus, node.memory_gb), free, node.name, node.labels))
+        free = _free_capacity(node, reserved.get(node.id, ()))
+        found.append(NodeCapacity(node.id, make_capacity(node.cpus, node.gpus, node.memory_gb), free, node.name, node.labels))
     return found
 
 
-def _free_room(node: Node, reserved: Iterable[tuple[Attempt, bool]]) -> Room:
-    ours: Amounts = node.cpus, node.gpus, node.memory_gb
+def _free_capacity(node: Node, reserved: Iterable[tuple[Attempt, bool]]) -> Capacity:
+    ours: ResourceAmounts = node.cpus, node.gpus, node.memory_gb
     rays = node.free_cpus, node.free_gpus, node.free_memory_gb
     for attempt, in_ray in reserved:
         ours = _subtract(ours, attempt)
         rays = rays if in_ray else _subtract(rays, attempt)
-    return room(max(0.0, min(ours[0], rays[0])), max(0.0, min(ours[1], rays[1])), max(0.0, min(ours[2], rays[2])))
+    return make_capacity(max(0.0, min(ours[0], rays[0])), max(0.0, min(ours[1], rays[1])), max(0.0, min(ours[2], rays[2])))
 
 
-def _subtract(amounts: Amounts, attempt: Attempt) -> Amounts:
+def _subtract(amounts: ResourceAmounts, attempt: Attempt) -> ResourceAmounts:
     cpus, gpus, memory_gb = amounts
     return cpus - attempt.cpus_per_node, gpus - attempt.gpus_per_node, memory_gb - attempt.memory_gb
 
 
-def idle_pool(nodes: Iterable[Node]) -> Pool:
+def idle_pool(nodes: Iterable[Node]) -> NodePool:
     """Return the ready nodes as if they had no jobs and no cordons."""
-    return Pool(rooms((replace(node, wish=Wish.SCHEDULABLE) for node in nodes), (), {}))
+    return NodePool(list_node_capacities((replace(node, wish=Wish.SCHEDULABLE) for node in nodes), (), {}))

@@ -7,98 +7,105 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from keepstep.reasons import Reason
-from orchestrator.core.model.claims import Claim
-from orchestrator.core.model.entities import Attempt, Job, World
+from orchestrator.core.model.claims import CapacityClaim
+from orchestrator.core.model.entities import Attempt, ClusterView, Job
 from orchestrator.core.model.states import AttemptState
-from orchestrator.core.model.workloads import Request
+from orchestrator.core.model.workloads import PlacementRequest
 from orchestrator.core.nodes.availability import name_closed_nodes
-from orchestrator.core.placement.estimates import estimated_starts, steady
-from orchestrator.core.placement.node_capacity import rooms
-from orchestrator.core.placement.requests import holder, running_request, waiting_request
-from orchestrator.core.placement.snapshot_affinity import Returning
+from orchestrator.core.placement.estimates import estimate_starts, stabilize_estimate
+from orchestrator.core.placement.node_capacity import list_node_capacities
+from orchestrator.core.placement.requests import build_running_job, build_running_request, build_waiting_request
+from orchestrator.core.placement.snapshot_affinity import SnapshotAffinity
 from orchestrator.core.placement.unchanged_jobs import RestingJobs
-from orchestrator.core.scheduling.demand import Demand, demand
-from orchestrator.core.scheduling.explanations import explain
-from orchestrator.core.scheduling.outcomes import Placement, Waiting
-from orchestrator.core.scheduling.pool import Pool
-from orchestrator.core.scheduling.scheduler import Schedule, schedule
+from orchestrator.core.scheduling.demand import ClusterDemand, compute_demand
+from orchestrator.core.scheduling.explanations import explain_schedule
+from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
+from orchestrator.core.scheduling.pool import NodePool
+from orchestrator.core.scheduling.scheduler import SchedulingResult, schedule_jobs
 
 OUTDATED = "the cluster runs an older KeepStep than the server; an operator must run `keepstep down --save-jobs`, and upgrade its nodes"
 KNOWN = (Reason.WAITING_FOR_ROOM, Reason.WAITING_FOR_NODES, Reason.WAITING_FOR_QUOTA)
-Answers = dict[str, Placement | Waiting]  # by job id
+QueueResponses = dict[str, JobPlacement | WaitExplanation]  # by job id
 
 
 @dataclass(frozen=True)
-class Decided:
+class QueueDecision:
     """``answers``: for waiting jobs by id, except those without news. ``schedule``: None if the scheduler did not run."""
 
-    answers: dict[str, Placement | Waiting]
-    schedule: Schedule | None = None
+    answers: dict[str, JobPlacement | WaitExplanation]
+    schedule: SchedulingResult | None = None
     jobs: dict[str, Job] = field(default_factory=dict)
-    demand: Demand = ()
+    demand: ClusterDemand = ()
 
     @property
-    def claims(self) -> dict[str, Claim]:
+    def claims(self) -> dict[str, CapacityClaim]:
         return self.schedule.claims if self.schedule else {}
 
 
-def decide_queue(world: World, waiting: Iterable[Job], now: float, resting: RestingJobs | None = None) -> Decided:
+def decide_queue(world: ClusterView, waiting: Iterable[Job], now: float, resting: RestingJobs | None = None) -> QueueDecision:
     """Decide about the ``waiting`` jobs, the ``resting`` ones in the queue, and the running jobs of ``world`` that want more nodes."""
     resting = resting or RestingJobs()
     orphaned = {job_id for job_id, _ in world.orphaned_groups}  # a job must not get a second group while a stray one exists
     queue = [job for job in waiting if job.id not in orphaned]
     jobs = resting.jobs | {job.id: job for job in (*world.jobs, *queue)}
-    answers: Answers = {job.id: Waiting(Reason.SECRETS_LOCKED, world.locked[job.id]) for job in queue if job.id in world.locked}
+    answers: QueueResponses = {
+        job.id: WaitExplanation(Reason.SECRETS_LOCKED, world.locked[job.id]) for job in queue if job.id in world.locked
+    }
     pending = dict(resting.requests)
     if any(node.outdated for node in world.nodes or ()):  # running jobs still get nodes, because these have their version
-        answers |= dict.fromkeys((*pending, *(job.id for job in queue)), Waiting(Reason.WAITING_FOR_NODES, OUTDATED))
+        answers |= dict.fromkeys((*pending, *(job.id for job in queue)), WaitExplanation(Reason.WAITING_FOR_NODES, OUTDATED))
         pending = {}
     queue = [job for job in queue if job.id not in answers]
     if world.nodes is None:  # keep a known reason, which says more than that Ray does not answer
-        silent = Waiting(Reason.UNREACHABLE, "the cluster does not answer, so no job can start")
+        silent = WaitExplanation(Reason.UNREACHABLE, "the cluster does not answer, so no job can start")
         queue += (jobs[job_id] for job_id in pending)
         answers |= {job.id: silent._replace(claim=job.turn.claim) for job in queue if job.reason not in KNOWN}
-        return Decided(_only_news(answers, resting), jobs=jobs)
-    returning = Returning(world, now)
+        return QueueDecision(_only_news(answers, resting), jobs=jobs)
+    returning = SnapshotAffinity(world, now)
     answers |= returning.await_nodes(queue)
-    pending |= {job.id: waiting_request(job, world.attempts.get(job.id), world.rules, now) for job in queue if job.id not in answers}
+    pending |= {job.id: build_waiting_request(job, world.attempts.get(job.id), world.rules, now) for job in queue if job.id not in answers}
     decided = _run_scheduler(world, jobs, pending, returning, resting, now)
     news = _only_news(answers, resting) | _only_news(decided.answers, resting)
-    news |= {job_id: returning.arrange(job_id, answer) for job_id, answer in news.items() if isinstance(answer, Placement)}
+    news |= {job_id: returning.arrange_nodes(job_id, answer) for job_id, answer in news.items() if isinstance(answer, JobPlacement)}
     return replace(decided, answers=news)
 
 
 def _run_scheduler(
-    world: World, jobs: dict[str, Job], pending: dict[str, Request], returning: Returning, resting: RestingJobs, now: float
-) -> Decided:
+    world: ClusterView,
+    jobs: dict[str, Job],
+    pending: dict[str, PlacementRequest],
+    returning: SnapshotAffinity,
+    resting: RestingJobs,
+    now: float,
+) -> QueueDecision:
     nodes = {node.id: node for node in world.nodes or ()}
     running = [(job, a) for job in world.jobs if (a := world.attempts.get(job.id)) is not None and a.state is not AttemptState.ENDED]
-    growing = [request for job, attempt in running if (request := running_request(job, attempt, world, nodes, now))]
+    growing = [request for job, attempt in running if (request := build_running_request(job, attempt, world, nodes, now))]
     if not pending and not growing:
-        return Decided({}, jobs=jobs)
+        return QueueDecision({}, jobs=jobs)
     # A node in a check counts as full, not as missing, so that a large job keeps its reservation.
     usable = (replace(node, free_cpus=0) if node.id in world.in_check else node for node in nodes.values())
-    pool = Pool(rooms(usable, world.attempts.values(), world.groups))
-    returning.hold_room(pool, asking=pending)
-    requests = returning.steer(pending.values())
+    pool = NodePool(list_node_capacities(usable, world.attempts.values(), world.groups))
+    returning.hold_capacity(pool, asking=pending)
+    requests = returning.prefer_snapshot_nodes(pending.values())
     if world.barred:
         requests = [_bar_suspect_nodes(request, world, pool) for request in requests]
     known = {job_id: one.holder for job_id, one in resting.steady.items()}
-    holders = [known.get(job.id) or holder(job, attempt, world, nodes, now) for job, attempt in running]
+    holders = [known.get(job.id) or build_running_job(job, attempt, world, nodes, now) for job, attempt in running]
     types = {node.id: node.gpu_type or "" for node in nodes.values() if node.gpus}
-    decided = schedule(requests + growing, holders, pool, types, world.rules, now, world.warm_nodes)
-    answers = explain(decided, jobs, pending, any_grows=bool(growing))
+    decided = schedule_jobs(requests + growing, holders, pool, types, world.rules, now, world.warm_nodes)
+    answers = explain_schedule(decided, jobs, pending, any_grows=bool(growing))
     ending = [pair for pair, one in zip(running, holders, strict=True) if one.ends_at < math.inf]
     answers |= _estimate(answers, decided, jobs, ending, now)
-    return Decided(name_closed_nodes(answers, requests, world), decided, jobs, demand(decided, holders))
+    return QueueDecision(name_closed_nodes(answers, requests, world), decided, jobs, compute_demand(decided, holders))
 
 
-def _only_news(answers: Answers, resting: RestingJobs) -> Answers:
+def _only_news(answers: QueueResponses, resting: RestingJobs) -> QueueResponses:
     saved = resting.answers.get
     return {job_id: answer for job_id, answer in answers.items() if answer != saved(job_id)}
 
 
-def _bar_suspect_nodes(request: Request, world: World, pool: Pool) -> Request:
+def _bar_suspect_nodes(request: PlacementRequest, world: ClusterView, pool: NodePool) -> PlacementRequest:
     """Keep a new attempt off the nodes on which its project could not start jobs, unless it can run nowhere else."""
     barred = world.barred.get(request.project)
     if barred and pool.nearest(request.need, request.fewest, barred):
@@ -106,23 +113,27 @@ def _bar_suspect_nodes(request: Request, world: World, pool: Pool) -> Request:
     return request
 
 
-def as_reported(world: World) -> World:
+def with_newest_reports(world: ClusterView) -> ClusterView:
     """Return the world as if the groups' newest reports were saved. The scheduler asks no job to make room whose report is not."""
     views = ((attempt, world.groups.get((attempt.job_id, attempt.number))) for attempt in world.attempts.values())
     newer = {one.job_id: replace(one, report_version=view.report.version) for one, view in views if view and view.report}
     return replace(world, attempts=world.attempts | newer)
 
 
-def _estimate(answers: Answers, decided: Schedule, jobs: dict[str, Job], running: Sequence[tuple[Job, Attempt]], now: float) -> Answers:
+def _estimate(
+    answers: QueueResponses, decided: SchedulingResult, jobs: dict[str, Job], running: Sequence[tuple[Job, Attempt]], now: float
+) -> QueueResponses:
     """Return the answers that get an estimated start."""
-    waiting = ((job_id, answer) for job_id, answer in answers.items() if isinstance(answer, Waiting))
+    waiting = ((job_id, answer) for job_id, answer in answers.items() if isinstance(answer, WaitExplanation))
     queue = (jobs[job_id] for job_id, answer in waiting if answer.reason is Reason.WAITING_FOR_ROOM and answer.claim is None)
     victims = {eviction.job_id for claim in decided.claims.values() for eviction in claim.evictions}
     staying = ((job, attempt) for job, attempt in running if job.id not in victims and attempt.state is AttemptState.ACTIVE)
     # After a placement, the next pass follows at once.
-    starts = {} if any(job_id in answers for job_id in decided.placed) else estimated_starts(queue, staying, decided.pool.outlook(), now)
+    starts = {} if any(job_id in answers for job_id in decided.placed) else estimate_starts(queue, staying, decided.pool.outlook(), now)
     for job_id, claim in decided.claims.items():
         if job_id in answers and claim.evictions:
             save_s = max(jobs[each.job_id].turn.save_s if each.job_id in jobs else 0.0 for each in claim.evictions)
-            starts[job_id] = steady(jobs[job_id], max(now, claim.due_at + save_s), now)
-    return {job_id: one._replace(estimated_start_at=at) for job_id, at in starts.items() if isinstance(one := answers[job_id], Waiting)}
+            starts[job_id] = stabilize_estimate(jobs[job_id], max(now, claim.due_at + save_s), now)
+    return {
+        job_id: one._replace(estimated_start_at=at) for job_id, at in starts.items() if isinstance(one := answers[job_id], WaitExplanation)
+    }

@@ -9,12 +9,12 @@ from dataclasses import replace
 from keepstep.common.formatting.units import format_names
 from keepstep.reasons import Reason
 from orchestrator.core.model.claims import SnapshotSite
-from orchestrator.core.model.entities import Job, NodeState, Presence, World
-from orchestrator.core.model.resources import need_per_node
-from orchestrator.core.model.states import AttemptState, Desired, JobState
-from orchestrator.core.model.workloads import Request
-from orchestrator.core.scheduling.outcomes import Placement, Waiting
-from orchestrator.core.scheduling.pool import Pool
+from orchestrator.core.model.entities import ClusterView, GroupPresence, Job, NodeState
+from orchestrator.core.model.resources import node_requirements
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.workloads import PlacementRequest
+from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
+from orchestrator.core.scheduling.pool import NodePool
 
 REJOIN_S = 60.0  # for a job's nodes, after the loss or after the last node that came back
 CHECKS_S = 300.0  # instead, while some are back but in a check; after a restart, all nodes of a cluster queue for theirs
@@ -22,8 +22,8 @@ NAMED = 4  # nodes in a message
 CANNOT_START = (Reason.CANNOT_START, Reason.START_TIMEOUT, Reason.PROCESSES_STUCK)
 
 
-class Returning:
-    def __init__(self, world: World, now: float) -> None:
+class SnapshotAffinity:
+    def __init__(self, world: ClusterView, now: float) -> None:
         self._world, self._now = world, now
         self._kept = {job.id: job.turn.kept for job in world.jobs if job.turn.kept}
         self._keeping = {name for site in self._kept.values() for name in site.nodes}
@@ -35,7 +35,7 @@ class Returning:
         self._ready_count = len(ready)
         self._keeping_ids = frozenset(node_id for name in self._keeping for node_id in self._ready[name])
 
-    def await_nodes(self, queue: Iterable[Job]) -> dict[str, Waiting]:
+    def await_nodes(self, queue: Iterable[Job]) -> dict[str, WaitExplanation]:
         """Return the answers for the jobs that would lose steps if they started now."""
         answers = {}
         for job in (job for job in queue if job.id in self._kept):
@@ -44,27 +44,27 @@ class Returning:
             limit_s = CHECKS_S if self._is_in_check(site) else self._choose_wait(job, site)
             if away and self._is_awaited(site, limit_s):
                 text = f"waiting up to {limit_s:.0f} s for these nodes, because they have its newest snapshots: {format_names(away, NAMED)}"
-                answers[job.id] = Waiting(Reason.WAITING_FOR_NODES, text)
+                answers[job.id] = WaitExplanation(Reason.WAITING_FOR_NODES, text)
         return answers
 
-    def hold_room(self, pool: Pool, asking: Collection[str]) -> None:
+    def hold_capacity(self, pool: NodePool, asking: Collection[str]) -> None:
         """Keep the room on rejoined nodes for jobs that are not ``asking`` for it yet. Otherwise the queue would take it."""
-        for job in (job for job in self._world.jobs if job.desired is Desired.RUN and job.id not in asking):
+        for job in (job for job in self._world.jobs if job.desired is DesiredJobState.RUN and job.id not in asking):
             site, attempt = job.turn.site, self._world.attempts.get(job.id)
             if site is None or attempt is None:
                 continue
             view = self._world.groups.get((job.id, job.attempt))
-            is_missing = attempt.state is AttemptState.ACTIVE and view is not None and view.presence is Presence.ABSENT
+            is_missing = attempt.state is AttemptState.ACTIVE and view is not None and view.presence is GroupPresence.ABSENT
             if job.state is JobState.PENDING and self._is_awaited(site, CHECKS_S if self._is_in_check(site) else REJOIN_S):
-                pool.claim(need_per_node(job.spec.resources), self._find_ids(site.nodes))
+                pool.claim(node_requirements(job.spec.resources), self._find_ids(site.nodes))
             elif is_missing or attempt.state is AttemptState.REMOVING:
-                pool.claim(need_per_node(job.spec.resources), self._find_ids(site.nodes) - {place.node_id for place in attempt.nodes})
+                pool.claim(node_requirements(job.spec.resources), self._find_ids(site.nodes) - {place.node_id for place in attempt.nodes})
 
-    def steer(self, requests: Iterable[Request]) -> list[Request]:
+    def prefer_snapshot_nodes(self, requests: Iterable[PlacementRequest]) -> list[PlacementRequest]:
         """Make each waiting job choose the nodes with its snapshots first, and those with the snapshots of others last."""
         return list(map(self._steer, requests) if self._kept else requests)
 
-    def _steer(self, request: Request) -> Request:
+    def _steer(self, request: PlacementRequest) -> PlacementRequest:
         site = self._kept.get(request.id)
         if site is None:
             return replace(request, avoided=request.avoided | self._keeping_ids) if self._keeping else request
@@ -72,7 +72,7 @@ class Returning:
         preferred = frozenset(node_id for name in site.nodes for node_id in self._ready[name]) - unfit
         return replace(request, preferred=preferred, avoided=(request.avoided | self._keeping_ids) - preferred)
 
-    def arrange(self, job_id: str, placement: Placement) -> Placement:
+    def arrange_nodes(self, job_id: str, placement: JobPlacement) -> JobPlacement:
         """Give each node the ranks whose snapshots it has. Say if the job gets less memory because of another one's."""
         own = self._kept[job_id].nodes if job_id in self._kept else ()
         by_name = defaultdict(list)
@@ -84,7 +84,7 @@ class Returning:
         nodes = tuple(replace(fixed.get(index) or next(others), index=index) for index in range(len(placement.nodes)))
         shared = sorted(self._keeping.intersection(place.name for place in nodes).difference(own))
         remark = f"; the snapshots of a waiting job take some of the shared memory of {format_names(shared, NAMED)}"
-        return Placement(nodes, remark if shared else "")
+        return JobPlacement(nodes, remark if shared else "")
 
     def _choose_wait(self, job: Job, site: SnapshotSite) -> float:
         """A single lost node has probably died, so it gets no more seconds than its unsaved steps would take again."""

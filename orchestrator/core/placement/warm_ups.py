@@ -12,13 +12,13 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import NamedTuple
 
-from keepstep.frameworks.registry import base_of
-from orchestrator.core.model.entities import Job, Node, NodeState, Wish, World, trains
-from orchestrator.core.model.resources import Need, need_per_node
-from orchestrator.core.model.states import AttemptState, Desired
-from orchestrator.core.placement.node_capacity import rooms
+from keepstep.frameworks.registry import base_framework
+from orchestrator.core.model.entities import ClusterView, Job, Node, NodeState, Wish, is_training
+from orchestrator.core.model.resources import NodeRequirements, node_requirements
+from orchestrator.core.model.states import AttemptState, DesiredJobState
+from orchestrator.core.placement.node_capacity import list_node_capacities
 from orchestrator.core.placement.requests import node_report
-from orchestrator.core.scheduling.pool import Pool
+from orchestrator.core.scheduling.pool import NodePool
 
 AFTER_S = 20.0  # from a job's first step; shorter jobs pay nothing
 NODES_PER_WORKLOAD = 2
@@ -30,20 +30,20 @@ PAUSE_FACTOR = 10  # the least pause after a failure, in times its duration, bec
 REFRESH_S = 1800.0  # before a node ends a warm launcher as unused
 
 
-class Workload(NamedTuple):
+class WarmUpKey(NamedTuple):
     """Equal for jobs that warm a node in the same way."""
 
     project: str
     traits: Hashable
 
 
-class Site(NamedTuple):
+class WarmUpSite(NamedTuple):
     node_id: str
-    workload: Workload
+    workload: WarmUpKey
 
 
 @dataclass(frozen=True)
-class WarmUp:
+class WarmUpState:
     """``due_at``: when to repeat it, in Unix seconds. ``setbacks``: failures and lost launchers in a row."""
 
     due_at: float = math.inf
@@ -55,90 +55,94 @@ class WarmUp:
     def is_running(self) -> bool:
         return self.due_at == math.inf
 
-    def start(self, now: float) -> WarmUp:
+    def start(self, now: float) -> WarmUpState:
         return replace(self, due_at=math.inf, setbacks=0 if self.is_warm else self.setbacks, started_at=now)
 
-    def succeed(self, now: float) -> WarmUp:
+    def succeed(self, now: float) -> WarmUpState:
         return replace(self, due_at=now + REFRESH_S, is_warm=True)
 
-    def fail(self, now: float) -> WarmUp:
+    def fail(self, now: float) -> WarmUpState:
         pause_s = min(RETRY_S * 2 ** min(self.setbacks, 10), REFRESH_S)
         wasted_s = now - self.started_at if self.is_running else 0.0
-        return WarmUp(now + max(pause_s, PAUSE_FACTOR * wasted_s), False, self.setbacks + 1)
+        return WarmUpState(now + max(pause_s, PAUSE_FACTOR * wasted_s), False, self.setbacks + 1)
 
-    def interrupt(self, now: float) -> WarmUp:
+    def interrupt(self, now: float) -> WarmUpState:
         """Its time so far does not lengthen the pause."""
         return replace(self, started_at=now)
 
-    def lose_launcher(self, now: float) -> WarmUp:
-        return self.fail(now) if self.setbacks else WarmUp(now, False, 1)
+    def lose_launcher(self, now: float) -> WarmUpState:
+        return self.fail(now) if self.setbacks else WarmUpState(now, False, 1)
 
 
 @dataclass(frozen=True)
 class WarmRequest:
     """The jobs of a workload that accept the same nodes. ``job_id``: the first of them."""
 
-    workload: Workload
-    need: Need
+    workload: WarmUpKey
+    need: NodeRequirements
     barred: frozenset[str] = frozenset()
     job_id: str = field(default="", compare=False)
 
 
-def workload_of(job: Job) -> Workload:
+def warm_up_key(job: Job) -> WarmUpKey:
     """The members of a sweep count as one workload, because parameters rarely change imports."""
     spec = job.spec
     program = job.member_of or (spec.command, tuple(spec.env.items()), tuple(spec.secrets))
-    return Workload(job.project, (spec.framework, repr(spec.runtime), spec.bundle, program, need_per_node(spec.resources).amounts))
+    return WarmUpKey(job.project, (spec.framework, repr(spec.runtime), spec.bundle, program, node_requirements(spec.resources).amounts))
 
 
-def find_jobs(world: World, frameworks: Collection[str], now: float) -> list[Job]:
+def find_jobs(world: ClusterView, frameworks: Collection[str], now: float) -> list[Job]:
     """Return the jobs that gain from warm nodes, the most important first. That includes those that wait for a relaunch."""
     started = (job for job in world.jobs if job.started_at is not None and now - job.started_at >= AFTER_S)
-    active = (job for job in started if job.desired is Desired.RUN and not job.state.final and _needs_nodes(job, world))
-    gaining = (job for job in active if base_of(job.spec.framework) in frameworks or job.spec.runtime is not None)
+    active = (job for job in started if job.desired is DesiredJobState.RUN and not job.state.final and _needs_nodes(job, world))
+    gaining = (job for job in active if base_framework(job.spec.framework) in frameworks or job.spec.runtime is not None)
     return sorted(gaining, key=lambda job: (-job.spec.priority, job.created_at))
 
 
-def _needs_nodes(job: Job, world: World) -> bool:
+def _needs_nodes(job: Job, world: ClusterView) -> bool:
     attempt = world.attempts.get(job.id)
     return attempt is not None and (attempt.state is not AttemptState.ENDED or bool(job.open_incidents))
 
 
-def find_free_nodes(world: World) -> dict[str, Node]:
+def find_free_nodes(world: ClusterView) -> dict[str, Node]:
     """Return by id the healthy nodes on which nothing trains, so that an import disturbs no job."""
     held = {place.node_id for attempt in world.attempts.values() if attempt.state is not AttemptState.ENDED for place in attempt.nodes}
     healthy = (node for node in world.nodes or () if node.state is NodeState.READY and node.wish is Wish.SCHEDULABLE)
     return {node.id: node for node in healthy if node.id not in held and 0 < node.cpus <= node.free_cpus}
 
 
-def list_requests(jobs: Sequence[Job], world: World) -> list[WarmRequest]:
+def list_requests(jobs: Sequence[Job], world: ClusterView) -> list[WarmRequest]:
     """Return what the training ones of these jobs would ask for after a lost node."""
     labels = {node.id: node.labels for node in world.nodes or ()}
     requests = []
-    for job in filter(trains, jobs):
-        attempt, need = world.attempts[job.id], need_per_node(job.spec.resources)
+    for job in filter(is_training, jobs):
+        attempt, need = world.attempts[job.id], node_requirements(job.spec.resources)
         if need.selector.same:
             need = need.on(need.selector.beside([labels[place.node_id] for place in attempt.nodes if place.node_id in labels]))
         report = node_report(job, attempt, world)
         barred = frozenset(job.turn.node_history.avoided).union(world.barred.get(job.project, ()), report.shunned if report else ())
-        requests.append(WarmRequest(workload_of(job), need, barred, job.id))
+        requests.append(WarmRequest(warm_up_key(job), need, barred, job.id))
     return list(dict.fromkeys(requests))
 
 
-def choose_warm_ups(requests: Sequence[WarmRequest], nodes: Collection[Node], known: Mapping[Site, WarmUp], now: float) -> dict[Site, str]:
+def choose_warm_ups(
+    requests: Sequence[WarmRequest], nodes: Collection[Node], known: Mapping[WarmUpSite, WarmUpState], now: float
+) -> dict[WarmUpSite, str]:
     """Return the warm-ups to start on these free nodes, each with the id of its job."""
     running = sum(warm_up.is_running for warm_up in known.values())
-    return dict(islice(_propose(requests, Pool(rooms(nodes, (), {})), known, now), max(0, MOST_RUNNING - running)))
+    return dict(islice(_propose(requests, NodePool(list_node_capacities(nodes, (), {})), known, now), max(0, MOST_RUNNING - running)))
 
 
-def _propose(requests: Sequence[WarmRequest], pool: Pool, known: Mapping[Site, WarmUp], now: float) -> Iterator[tuple[Site, str]]:
+def _propose(
+    requests: Sequence[WarmRequest], pool: NodePool, known: Mapping[WarmUpSite, WarmUpState], now: float
+) -> Iterator[tuple[WarmUpSite, str]]:
     """Yield one warm-up per node at most. Every request gets its first node before any gets its second."""
     load = Counter(site.node_id for site in known)
     busy = {site.node_id for site, warm_up in known.items() if warm_up.is_running}
     running = Counter(site.workload.project for site, warm_up in known.items() if warm_up.is_running)
     unused = ~pool.mask(load)
     available = ~pool.mask(busy | {node_id for node_id, count in load.items() if count >= WORKLOADS_PER_NODE})
-    nodes_of: dict[Workload, list[str]] = {}
+    nodes_of: dict[WarmUpKey, list[str]] = {}
     for site in known:
         nodes_of.setdefault(site.workload, []).append(site.node_id)
     for wanted in range(1, NODES_PER_WORKLOAD + 1):
@@ -146,7 +150,7 @@ def _propose(requests: Sequence[WarmRequest], pool: Pool, known: Mapping[Site, W
             if running[request.workload.project] >= MOST_PER_PROJECT:
                 continue
             own = nodes_of.setdefault(request.workload, [])
-            fitting, owned = pool.with_room(request.need, request.barred), pool.mask(own)
+            fitting, owned = pool.nodes_with_capacity(request.need, request.barred), pool.mask(own)
             candidates = fitting & available & ~owned
             if (fitting & owned).sum() < wanted and candidates.any():
                 column = int((candidates & unused if (candidates & unused).any() else candidates).argmax())
@@ -155,7 +159,7 @@ def _propose(requests: Sequence[WarmRequest], pool: Pool, known: Mapping[Site, W
                 own.append(node_id)
                 busy.add(node_id)
                 running[request.workload.project] += 1
-                yield Site(node_id, request.workload), request.job_id
+                yield WarmUpSite(node_id, request.workload), request.job_id
     jobs = {request.workload: request.job_id for request in reversed(requests)}
     for site, warm_up in known.items():
         is_due = warm_up.due_at <= now and site.workload in jobs

@@ -6,19 +6,19 @@ import math
 from collections import Counter
 from collections.abc import Iterable
 
-from orchestrator.core.model.resources import Need
-from orchestrator.core.model.workloads import Holder
-from orchestrator.core.scheduling.scheduler import Schedule
+from orchestrator.core.model.resources import NodeRequirements
+from orchestrator.core.model.workloads import RunningJob
+from orchestrator.core.scheduling.scheduler import SchedulingResult
 
-Demand = tuple[tuple[Need, int], ...]  # how many times each need; empty: no job waits for nodes
+ClusterDemand = tuple[tuple[NodeRequirements, int], ...]  # how many times each need; empty: no job waits for nodes
 MOST_WANTED = 2048  # a longer queue would add nothing to any real cluster, but slow its autoscaler down
 
 
-def demand(decided: Schedule, holders: Iterable[Holder]) -> Demand:
+def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> ClusterDemand:
     """Include the jobs that run, because the autoscaler compares the demand with all resources, used or not.
 
     More nodes do not help a job at its project's limit or quota, so such a job does not count."""
-    wanted: Counter[Need] = Counter()
+    wanted: Counter[NodeRequirements] = Counter()
     left, accounts = MOST_WANTED, decided.shares.accounts
     below_limit = {name: max(0.0, account.below_limit) for name, account in accounts.items()}
     in_quota = {name: max(0.0, sum(one.firm_left().values())) if one.project.quota else math.inf for name, one in accounts.items()}

@@ -7,40 +7,47 @@ from datetime import UTC, datetime
 from functools import cache, partial
 
 from keepstep.reasons import Reason
-from orchestrator.core.model.claims import Claim, Remedy
+from orchestrator.core.model.claims import CapacityClaim, EvictionKind
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.resources import counted, need_per_node
-from orchestrator.core.model.workloads import Request
-from orchestrator.core.scheduling.obstacles import wants, why_not
-from orchestrator.core.scheduling.outcomes import Placement, Waiting
-from orchestrator.core.scheduling.pool import Pool
-from orchestrator.core.scheduling.scheduler import Obstacle, Schedule
+from orchestrator.core.model.resources import format_quantity, node_requirements
+from orchestrator.core.model.workloads import PlacementRequest
+from orchestrator.core.scheduling.obstacles import describe_requirements, explain_no_placement
+from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
+from orchestrator.core.scheduling.pool import NodePool
+from orchestrator.core.scheduling.scheduler import SchedulingObstacle, SchedulingResult
 from orchestrator.core.spec.sections import Resources
 
 PLANNED_JOB_ID = "job-planned"  # of a job that is not submitted yet
 NAMED = 3  # jobs in a message
 EXACT = 100  # positions
-REMEDIES = {Remedy.SPARE: "gives up a spare", Remedy.MOVE: "moves", Remedy.SHRINK: "shrinks", Remedy.SUSPEND: "saves and waits"}
+REMEDIES = {
+    EvictionKind.SPARE: "gives up a spare",
+    EvictionKind.MOVE: "moves",
+    EvictionKind.SHRINK: "shrinks",
+    EvictionKind.SUSPEND: "saves and waits",
+}
 NO_BORROWING = {
     "auto": "a job borrows GPUs only after it has shown that it can resume",
     False: "a job with `preemptible: false` cannot borrow GPUs",
 }
 
 
-def explain(decided: Schedule, jobs: Mapping[str, Job], pending: Collection[str], any_grows: bool) -> dict[str, Placement | Waiting]:
+def explain_schedule(
+    decided: SchedulingResult, jobs: Mapping[str, Job], pending: Collection[str], any_grows: bool
+) -> dict[str, JobPlacement | WaitExplanation]:
     """Return the answers for the ``pending`` ones of ``jobs``. Those that wait are in the order of the queue.
 
     ``any_grows``: running jobs have asked for nodes too."""
-    answers: dict[str, Placement | Waiting] = {
-        job_id: Placement(decided.pool.places(nodes, 0)) for job_id, nodes in decided.placed.items() if job_id in pending
+    answers: dict[str, JobPlacement | WaitExplanation] = {
+        job_id: JobPlacement(decided.pool.places(nodes, 0)) for job_id, nodes in decided.placed.items() if job_id in pending
     }
     queue = [request for request in decided.queue if request.id in pending] if any_grows else decided.queue
     first = [request.id for request in queue[:NAMED]]
     special = decided.claims.keys() | decided.obstacles.keys()
-    reasons = _Reasons(decided, jobs)
+    reasons = _WaitExplainer(decided, jobs)
     for ahead, end in _split_by_position(len(queue)):
         position = _position(first, ahead)
-        alike: tuple[dict[int, Waiting], ...] = {}, {}  # by shape, outside and inside the quota; a long queue shares few answers
+        alike: tuple[dict[int, WaitExplanation], ...] = {}, {}  # by shape, outside and inside the quota; a long queue shares few answers
         for request in queue[ahead:end]:
             job_id = request.id
             if job_id in special:
@@ -51,30 +58,33 @@ def explain(decided: Schedule, jobs: Mapping[str, Job], pending: Collection[str]
     return answers
 
 
-class _Reasons:
+class _WaitExplainer:
     """Words each reason once, because many jobs wait for the same one."""
 
-    def __init__(self, decided: Schedule, jobs: Mapping[str, Job]) -> None:
+    def __init__(self, decided: SchedulingResult, jobs: Mapping[str, Job]) -> None:
         self._decided, self._jobs = decided, jobs
         self._known: dict[tuple[object, ...], tuple[Reason, str]] = {}
-        self._why_not = cache(partial(why_not, decided.pool))
+        self._why_not = cache(partial(explain_no_placement, decided.pool))
 
-    def answer(self, request: Request, position: str, obstacle: Obstacle | None = None) -> Waiting:
+    def answer(self, request: PlacementRequest, position: str, obstacle: SchedulingObstacle | None = None) -> WaitExplanation:
         key = (id(request.shape), request.id in self._decided.in_quota, obstacle, obstacle and self._jobs[request.id].spec.preemptible)
         if key not in self._known:
-            self._known[key] = _why(self._decided, request, self._jobs[request.id], *self._why_not(request.need, request.fewest))
+            self._known[key] = _explain_wait(self._decided, request, self._jobs[request.id], *self._why_not(request.need, request.fewest))
         reason, text = self._known[key]
-        return Waiting(reason, f"{text}; {position}")
+        return WaitExplanation(reason, f"{text}; {position}")
 
-    def answer_special(self, request: Request, position: str) -> Waiting:
+    def answer_special(self, request: PlacementRequest, position: str) -> WaitExplanation:
         """Answer a request that has a claim or an obstacle."""
         if (claim := self._decided.claims.get(request.id)) is not None:
-            text = f"{wants(request.need, len(claim.nodes))}; {making_room(claim, self._jobs)}{_quota(self._decided, request)}"
-            return Waiting(Reason.WAITING_FOR_ROOM, f"{text}; {position}", None, claim if claim.evictions else None)
+            text = (
+                f"{describe_requirements(request.need, len(claim.nodes))}; "
+                f"{describe_victims(claim, self._jobs)}{_quota(self._decided, request)}"
+            )
+            return WaitExplanation(Reason.WAITING_FOR_ROOM, f"{text}; {position}", None, claim if claim.evictions else None)
         obstacle = self._decided.obstacles[request.id]
         answer = self.answer(request, position, obstacle)
-        if answer.reason is Reason.WAITING_FOR_QUOTA and obstacle is not Obstacle.LIMIT:
-            return Waiting(answer.reason, f"{answer.message}; {_advise_borrowing(self._jobs[request.id])}")
+        if answer.reason is Reason.WAITING_FOR_QUOTA and obstacle is not SchedulingObstacle.LIMIT:
+            return WaitExplanation(answer.reason, f"{answer.message}; {_advise_borrowing(self._jobs[request.id])}")
         return answer
 
 
@@ -97,34 +107,34 @@ def _split_by_position(length: int) -> Iterator[tuple[int, int]]:
 def _position(first: Sequence[str], ahead: int) -> str:
     if ahead >= EXACT:
         return f"at least {ahead:,} jobs are ahead of it in the queue"
-    return (f"behind {_listed(first[:ahead], ahead)}; " if ahead else "") + f"position {ahead + 1} in the queue"
+    return (f"behind {_format_list(first[:ahead], ahead)}; " if ahead else "") + f"position {ahead + 1} in the queue"
 
 
-def making_room(claim: Claim, jobs: Mapping[str, Job]) -> str:
+def describe_victims(claim: CapacityClaim, jobs: Mapping[str, Job]) -> str:
     """Name the victims of a claim."""
     later = "" if claim.binds else f" after the minimum run, which ends {datetime.fromtimestamp(claim.due_at, UTC):%b %-d at %H:%M:%S} UTC"
     if not claim.evictions:
         return "jobs that are ending free that room" if claim.binds else f"a job ahead of it frees that room{later}"
     victims = [f"{each.job_id}{_owner(jobs.get(each.job_id))} {REMEDIES[each.remedy]}" for each in claim.evictions[:NAMED]]
-    return f"to make room, {_listed(victims, len(claim.evictions))}{later}"
+    return f"to make room, {_format_list(victims, len(claim.evictions))}{later}"
 
 
 def _owner(job: Job | None) -> str:
     return "" if job is None else f" of project {job.project}"
 
 
-def _why(decided: Schedule, request: Request, job: Job, reason: Reason, text: str) -> tuple[Reason, str]:
+def _explain_wait(decided: SchedulingResult, request: PlacementRequest, job: Job, reason: Reason, text: str) -> tuple[Reason, str]:
     """``reason``, ``text``: why the nodes have no room for it."""
-    account, wanted = decided.shares.of(request.project), wants(request.need, request.fewest)
+    account, wanted = decided.shares.of(request.project), describe_requirements(request.need, request.fewest)
     project, obstacle = account.project, decided.obstacles.get(request.id)
     if reason is Reason.WAITING_FOR_NODES or obstacle is None:
         return reason, text + _quota(decided, request)
-    if obstacle is Obstacle.NEXT_PASS:
+    if obstacle is SchedulingObstacle.NEXT_PASS:
         return reason, f"{wanted}; KeepStep is starting the jobs ahead of it"
-    if obstacle is Obstacle.LIMIT:
+    if obstacle is SchedulingObstacle.LIMIT:
         return (
             Reason.WAITING_FOR_QUOTA,
-            f"{wanted}; project {project.name} uses {counted(account.used, 'GPU')}, and its limit is {project.limit}",
+            f"{wanted}; project {project.name} uses {format_quantity(account.used, 'GPU')}, and its limit is {project.limit}",
         )
     if project.quota:
         text = f"project {project.name} has a quota of {project.quota_in_words()}, which has no room left for this job"
@@ -134,7 +144,7 @@ def _why(decided: Schedule, request: Request, job: Job, reason: Reason, text: st
     return Reason.WAITING_FOR_QUOTA, f"{wanted}; {text}; {NO_BORROWING[job.spec.preemptible]}"
 
 
-def _quota(decided: Schedule, request: Request) -> str:
+def _quota(decided: SchedulingResult, request: PlacementRequest) -> str:
     if not (decided.shares.has_quotas and request.need.gpus):
         return ""
     project = decided.shares.of(request.project).project
@@ -144,11 +154,11 @@ def _quota(decided: Schedule, request: Request) -> str:
     return f"; project {project.name} has {quota}, so the job borrows"
 
 
-def _listed(first: Sequence[str], count: int) -> str:
+def _format_list(first: Sequence[str], count: int) -> str:
     return ", ".join(first) + (f" and {count - len(first)} more" if count > len(first) else "")
 
 
-def never_fits(resources: Resources, pool: Pool) -> Waiting | None:
+def explain_unschedulable(resources: Resources, pool: NodePool) -> WaitExplanation | None:
     """Return why these nodes cannot run a job, however long it waits; None if they can."""
-    need, count = need_per_node(resources), resources.min_nodes or resources.nodes
-    return Waiting(*why_not(pool, need, count)) if pool.able(need) < count else None
+    need, count = node_requirements(resources), resources.min_nodes or resources.nodes
+    return WaitExplanation(*explain_no_placement(pool, need, count)) if pool.large_enough_in_domain(need) < count else None

@@ -6,18 +6,18 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from keepstep.reasons import Reason
-from orchestrator.core.model.claims import Claim
+from orchestrator.core.model.claims import CapacityClaim
 from workers.contract.messages import NodePlace
 
 
 @dataclass(frozen=True)
-class Placement:
+class JobPlacement:
     nodes: tuple[NodePlace, ...]
     remark: str = ""  # ends the job's message
 
 
-class Waiting(NamedTuple):
+class WaitExplanation(NamedTuple):
     reason: Reason
     message: str
     estimated_start_at: float | None = None  # Unix seconds
-    claim: Claim | None = None
+    claim: CapacityClaim | None = None

@@ -1,6 +1,7 @@
 """The room and the labels of all nodes as arrays, which match 1000 jobs with 1000 nodes in 0.1 s. PURE.
 
-A domain is a set of nodes that agree in the labels ``Selector.same``, such as the H100 nodes of one rack. A job's nodes are in one domain.
+A domain is a set of nodes that agree in the labels ``NodeSelector.same``, such as the H100 nodes of one rack. A job's nodes are in one
+domain.
 """
 
 from __future__ import annotations
@@ -14,65 +15,65 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
-from orchestrator.core.model.node_labels import GPU_TYPE, Labels, Selector, label
-from orchestrator.core.model.resources import GPUS, ROUNDING, Need, Room, scarcest_first
+from orchestrator.core.model.node_labels import GPU_TYPE, NodeLabels, NodeSelector, get_label
+from orchestrator.core.model.resources import GPUS, ROUNDING, Capacity, NodeRequirements, sort_scarcest_first
 from workers.contract.messages import NodePlace
 
-Mask = NDArray[np.bool_]
-Numbers = NDArray[np.intp]
-Table = NDArray[np.float64]
+NodeMask = NDArray[np.bool_]
+IndexArray = NDArray[np.intp]
+CapacityTable = NDArray[np.float64]
 
 
 @dataclass(frozen=True)
-class NodeRoom:
+class NodeCapacity:
     """The total and free resources of a node that accepts jobs."""
 
     id: str
-    total: Room
-    free: Room
+    total: Capacity
+    free: Capacity
     name: str = field(default="", compare=False)
-    labels: Labels = field(default_factory=dict)
+    labels: NodeLabels = field(default_factory=dict)
 
 
-class Pool:
+class NodePool:
     """Columns are nodes, ordered by id. Rows are resources, the scarcest first."""
 
-    def __init__(self, nodes: Sequence[NodeRoom]) -> None:
+    def __init__(self, nodes: Sequence[NodeCapacity]) -> None:
         self.nodes = sorted(nodes, key=lambda node: node.id)
         self._columns = {node.id: column for column, node in enumerate(self.nodes)}
         names = [node.name for node in nodes if node.name]
         self._has_siblings = len(set(names)) < len(names)  # some machine has several workers
-        self._rows = scarcest_first({name for node in nodes for name in node.total})
+        self._rows = sort_scarcest_first({name for node in nodes for name in node.total})
         self._total = self._table([node.total for node in self.nodes])
         self._free = self._table([node.free for node in self.nodes])
         self._coming = np.zeros_like(self._free)  # what jobs are about to free, less what is claimed
         # Caches, since many jobs have the same needs.
-        self._values: dict[tuple[str, ...], tuple[list[tuple[str, ...]], Numbers]] = {}
+        self._values: dict[tuple[str, ...], tuple[list[tuple[str, ...]], IndexArray]] = {}
         self.gpus_by_type: Counter[str] = Counter()
         for node in (node for node in nodes if node.total.get(GPUS)):
-            self.gpus_by_type[label(node.labels, GPU_TYPE)] += int(node.total[GPUS])
-        self._vectors: dict[Need, tuple[float, ...]] = {}
-        self._demands: dict[Need, tuple[Table, Mask]] = {}
-        self._matching: dict[Selector, Mask] = {}
-        self._large: dict[Need, Mask] = {}
-        self._largest: dict[bool, dict[Selector, Room]] = {True: {}, False: {}}
+            self.gpus_by_type[get_label(node.labels, GPU_TYPE)] += int(node.total[GPUS])
+        self._vectors: dict[NodeRequirements, tuple[float, ...]] = {}
+        self._demands: dict[NodeRequirements, tuple[CapacityTable, NodeMask]] = {}
+        self._matching: dict[NodeSelector, NodeMask] = {}
+        self._large: dict[NodeRequirements, NodeMask] = {}
+        self._largest: dict[bool, dict[NodeSelector, Capacity]] = {True: {}, False: {}}
 
     def __contains__(self, node_id: str) -> bool:
         return node_id in self._columns
 
-    def snapshot(self) -> Pool:
+    def snapshot(self) -> NodePool:
         other = copy.copy(self)
         other._free, other._coming, other._largest = self._free.copy(), self._coming.copy(), {True: {}, False: {}}
         return other
 
-    def outlook(self) -> Pool:
+    def outlook(self) -> NodePool:
         """Return a copy in which leaving jobs have left, and claims have got their room."""
         other = self.snapshot()
         other._free += other._coming
         other._coming[:] = 0.0
         return other
 
-    def with_room(self, need: Need, barred: Collection[str] = (), kept: Table | None = None) -> Mask:
+    def nodes_with_capacity(self, need: NodeRequirements, barred: Collection[str] = (), kept: CapacityTable | None = None) -> NodeMask:
         """Return the nodes that have unclaimed room now, besides ``kept``."""
         free = self._free + np.minimum(self._coming, 0.0)
         nodes = self._hold(free if kept is None else np.minimum(free, self._free - kept), need)
@@ -80,11 +81,11 @@ class Pool:
 
     def take(
         self,
-        need: Need,
+        need: NodeRequirements,
         count: int,
         avoided: Collection[str] = (),
         spares: int = 0,
-        among: Mask | None = None,
+        among: NodeMask | None = None,
         preferred: Collection[str] = (),
         machines: Collection[str] = (),
         warm: Collection[str] = (),
@@ -92,10 +93,11 @@ class Pool:
         """Reserve room on ``count`` nodes of one domain and return their ids, or None if too few have room.
 
         Prefers the nodes with the least room left (best fit), then lower ids. Chooses ``avoided`` nodes last. Prefers a domain that also
-        has room for ``spares``. ``among``: from ``with_room``. ``preferred`` nodes come before the best fit, and so does spreading the job
-        over machines. ``machines``: the name of each node that it already has. ``warm`` nodes beat only the best fit."""
-        fitting = self.with_room(need) if among is None else among
-        first: list[Mask | Numbers] = [~self.mask(preferred)] if preferred else []
+        has room for ``spares``. ``among``: from ``nodes_with_capacity``. ``preferred`` nodes come before the best fit, and so does
+        spreading the job over machines. ``machines``: the name of each node that it already has. ``warm`` nodes beat only the best fit.
+        """
+        fitting = self.nodes_with_capacity(need) if among is None else among
+        first: list[NodeMask | IndexArray] = [~self.mask(preferred)] if preferred else []
         cold = [~self.mask(warm)] if warm else []
         if self._has_siblings:
             first.append(self._count_siblings(fitting, np.vstack([self.mask(avoided), *first, *cold, self._free]), machines))
@@ -108,24 +110,24 @@ class Pool:
                 return ids
         return None
 
-    def give_back(self, seats: Iterable[tuple[Need, str]]) -> None:
+    def give_back(self, seats: Iterable[tuple[NodeRequirements, str]]) -> None:
         """Free room on these nodes, as far as they are in the pool."""
         self._add(self._free, seats, 1.0)
 
-    def expect(self, need: Need, ids: Iterable[str]) -> None:
+    def expect(self, need: NodeRequirements, ids: Iterable[str]) -> None:
         """Note that room on these nodes becomes free soon, or is no longer claimed."""
         self._add(self._coming, ((need, node_id) for node_id in ids), 1.0)
 
-    def claim(self, need: Need, ids: Iterable[str]) -> None:
+    def claim(self, need: NodeRequirements, ids: Iterable[str]) -> None:
         """Keep room on these nodes from everyone, including room that is not free yet."""
         self._add(self._coming, ((need, node_id) for node_id in ids), -1.0)
 
-    def domains(self, nodes: Mask, selector: Selector, count: int) -> list[list[str]]:
+    def domains(self, nodes: NodeMask, selector: NodeSelector, count: int) -> list[list[str]]:
         """Return the ids of these nodes, for each domain that has at least ``count`` of them."""
         numbers = self._numbered(selector.same)[1]
         return [self._ids(np.flatnonzero(nodes & (numbers == each))) for each in np.flatnonzero(np.bincount(numbers[nodes]) >= count)]
 
-    def nearest(self, need: Need, count: int, barred: Collection[str]) -> list[str]:
+    def nearest(self, need: NodeRequirements, count: int, barred: Collection[str]) -> list[str]:
         """Return the ``count`` nodes of one domain that lack the least for ``need``; none if too few are large enough."""
         able = self._able(need) & ~self.mask(barred)
         if self.most(able, need.selector) < count:
@@ -133,11 +135,11 @@ class Pool:
         lacking = np.maximum(np.array(self.vector(need))[:, None] - self._free, 0.0)
         return self._ids(self._choose(able, need.selector, count, ~able, 0, lacking))
 
-    def needed_of(self, now: Pool, need: Need, ids: Sequence[str]) -> Table:
+    def needed_of(self, now: NodePool, need: NodeRequirements, ids: Sequence[str]) -> CapacityTable:
         """Return how much of the room that is free ``now`` must stay free, so that ``need`` loses nothing on these nodes of an outlook."""
         return np.maximum(np.array(self.vector(need))[:, None] - (self._free - now._free), 0.0) * self.mask(ids)
 
-    def vector(self, need: Need) -> tuple[float, ...]:
+    def vector(self, need: NodeRequirements) -> tuple[float, ...]:
         """Return the amounts in the order of the rows."""
         if (found := self._vectors.get(need)) is None:
             found = self._vectors[need] = tuple(float(need.room.get(name, 0.0)) for name in self._rows)
@@ -147,37 +149,37 @@ class Pool:
         """Like ``vector``, for the free room of a node."""
         return list(self._free[:, self._columns[node_id]].tolist())
 
-    def node(self, node_id: str) -> NodeRoom:
+    def node(self, node_id: str) -> NodeCapacity:
         return self.nodes[self._columns[node_id]]
 
     def gpu_type(self, node_id: str) -> str:
-        return label(self.node(node_id).labels, GPU_TYPE)
+        return get_label(self.node(node_id).labels, GPU_TYPE)
 
     def places(self, ids: Sequence[str], first_index: int) -> tuple[NodePlace, ...]:
         nodes = map(self.node, ids)
         return tuple(NodePlace(index, node.id, node.name, node.labels.get("rack", "")) for index, node in enumerate(nodes, first_index))
 
-    def usable(self, need: Need, count: int) -> set[str]:
+    def usable(self, need: NodeRequirements, count: int) -> set[str]:
         """Return the ids of all nodes on which a job of ``count`` nodes could run."""
         return {node_id for domain in self.domains(self._able(need), need.selector, count) for node_id in domain}
 
-    def matching(self, selector: Selector) -> int:
+    def matching(self, selector: NodeSelector) -> int:
         """Return how many nodes have the right labels."""
         return int(np.count_nonzero(self._matches(selector)))
 
-    def large_enough(self, need: Need) -> int:
+    def large_enough(self, need: NodeRequirements) -> int:
         """Return how many nodes have the right labels, and are large enough when idle."""
         return int(np.count_nonzero(self._able(need)))
 
-    def able(self, need: Need) -> int:
+    def large_enough_in_domain(self, need: NodeRequirements) -> int:
         """Like ``large_enough``, but in one domain."""
         return self.most(self._able(need), need.selector)
 
-    def fitting(self, need: Need) -> int:
+    def fitting(self, need: NodeRequirements) -> int:
         """Return how many nodes of one domain have enough free now, including reserved ones."""
         return self.most(self._hold(self._free, need), need.selector)
 
-    def largest(self, selector: Selector, *, free: bool) -> Room:
+    def largest(self, selector: NodeSelector, *, free: bool) -> Capacity:
         """Return the largest total or free room of a matching node, compared by the scarcest resource first."""
         known = self._largest[free]
         if selector not in known:
@@ -194,7 +196,7 @@ class Pool:
         values, numbers = self._numbered((name,))
         return {value: count for (value,), count in zip(values, np.bincount(numbers).tolist(), strict=True) if value}
 
-    def _count_siblings(self, fitting: Mask, by: Table, machines: Collection[str]) -> Numbers:
+    def _count_siblings(self, fitting: NodeMask, by: CapacityTable, machines: Collection[str]) -> IndexArray:
         """Return for each fitting node how many nodes of its machine the job would have before it, if it takes them in the order ``by``."""
         taken, counts, columns = Counter(machines), np.zeros(len(self.nodes), np.intp), np.flatnonzero(fitting)
         for column in columns[np.lexsort(by[::-1, columns])].tolist():
@@ -203,7 +205,9 @@ class Pool:
             taken[name] += 1
         return counts
 
-    def _choose(self, fitting: Mask, selector: Selector, count: int, avoided: Mask, spares: int, by: Table | None = None) -> Numbers:
+    def _choose(
+        self, fitting: NodeMask, selector: NodeSelector, count: int, avoided: NodeMask, spares: int, by: CapacityTable | None = None
+    ) -> IndexArray:
         """Rank the nodes ``by`` their free room, and return those of the domain that first reaches ``count``. One must be that large."""
         columns, by = np.flatnonzero(fitting), self._free if by is None else by
         ranked = columns[np.lexsort((*by[::-1, columns], avoided[columns]))]  # the last key counts most; ties keep the order of ids
@@ -217,26 +221,26 @@ class Pool:
         complete_at = np.argsort(domains, kind="stable")[(np.cumsum(sizes) - sizes)[candidates] + count - 1]
         return np.asarray(ranked[domains == domains[complete_at.min()]][:count])
 
-    def _add(self, table: Table, seats: Iterable[tuple[Need, str]], sign: float) -> None:
+    def _add(self, table: CapacityTable, seats: Iterable[tuple[NodeRequirements, str]], sign: float) -> None:
         if known := [(self._columns[node_id], self.vector(need)) for need, node_id in seats if node_id in self._columns]:
             columns, amounts = zip(*known, strict=True)
             np.add.at(table.T, list(columns), sign * np.array(amounts))
             self._largest[True].clear()
 
-    def _ids(self, columns: Numbers) -> list[str]:
+    def _ids(self, columns: IndexArray) -> list[str]:
         return [self.nodes[column].id for column in columns.tolist()]
 
-    def most(self, nodes: Mask, selector: Selector) -> int:
+    def most(self, nodes: NodeMask, selector: NodeSelector) -> int:
         """Return the most of these nodes that are in one domain."""
         values, numbers = self._numbered(selector.same)
         return int(np.count_nonzero(nodes) if len(values) < 2 else np.bincount(numbers[nodes], minlength=1).max())
 
-    def _able(self, need: Need) -> Mask:
+    def _able(self, need: NodeRequirements) -> NodeMask:
         if need not in self._large:
             self._large[need] = self._hold(self._total, need)
         return self._large[need]
 
-    def _matches(self, selector: Selector) -> Mask:
+    def _matches(self, selector: NodeSelector) -> NodeMask:
         if selector not in self._matching:
             mask = np.ones(len(self.nodes), bool)
             for name in selector.names:
@@ -245,23 +249,23 @@ class Pool:
             self._matching[selector] = mask
         return self._matching[selector]
 
-    def _numbered(self, names: tuple[str, ...]) -> tuple[list[tuple[str, ...]], Numbers]:
+    def _numbered(self, names: tuple[str, ...]) -> tuple[list[tuple[str, ...]], IndexArray]:
         """Return the combinations of values that these labels have, and for each node the number of its combination."""
         if names not in self._values:
             seen: dict[tuple[str, ...], int] = {}
-            numbers = [seen.setdefault(tuple([label(node.labels, name) for name in names]), len(seen)) for node in self.nodes]
+            numbers = [seen.setdefault(tuple([get_label(node.labels, name) for name in names]), len(seen)) for node in self.nodes]
             self._values[names] = list(seen), np.array(numbers, np.intp)
         return self._values[names]
 
-    def mask(self, ids: Iterable[str]) -> Mask:
+    def mask(self, ids: Iterable[str]) -> NodeMask:
         mask = np.zeros(len(self.nodes), bool)
         mask[[self._columns[node_id] for node_id in ids if node_id in self._columns]] = True
         return mask
 
-    def _table(self, rooms: Sequence[Room]) -> Table:
+    def _table(self, rooms: Sequence[Capacity]) -> CapacityTable:
         return np.array([[room.get(name, 0.0) for room in rooms] for name in self._rows], float).reshape(len(self._rows), len(rooms))
 
-    def _hold(self, table: Table, need: Need) -> Mask:
+    def _hold(self, table: CapacityTable, need: NodeRequirements) -> NodeMask:
         """Return the nodes that match, and have enough of everything in ``table``."""
         if (known := self._demands.get(need)) is None:
             least = np.array([amount - ROUNDING if amount else -np.inf for amount in self.vector(need)]).reshape(-1, 1)

@@ -13,19 +13,19 @@ from functools import cached_property, reduce
 
 import numpy as np
 
-from orchestrator.core.model.workloads import Holder
-from orchestrator.core.scheduling.pool import Pool, Table
-from orchestrator.core.scheduling.victims import Bid
+from orchestrator.core.model.workloads import RunningJob
+from orchestrator.core.scheduling.pool import CapacityTable, NodePool
+from orchestrator.core.scheduling.victims import CappedRequest
 
 
-class Reservation:
+class BackfillReservation:
     """``outlook``: the room that ``bid`` could get by preempting. ``ending``: the holders that it cannot preempt, with a known end."""
 
-    def __init__(self, bid: Bid, pool: Pool, outlook: Pool, ending: Iterable[Holder]) -> None:
+    def __init__(self, bid: CappedRequest, pool: NodePool, outlook: NodePool, ending: Iterable[RunningJob]) -> None:
         self.bid, self._pool, self._outlook = bid, pool.snapshot(), outlook
         self._ending = sorted(ending, key=lambda holder: holder.ends_at)
 
-    def admits(self, other: Bid, now: float) -> bool:
+    def admits(self, other: CappedRequest, now: float) -> bool:
         """Return whether a job that is behind may start in the reserved room."""
         same_project = other.request.project == self.bid.request.project
         makes_way = other.request.preemptible and not other.request.only_spares and (not other.in_quota or same_project)
@@ -38,11 +38,11 @@ class Reservation:
 
         def fits(ended: int) -> bool:
             pool = self._after(ended)
-            return pool.most(pool.with_room(need, request.barred), need.selector) >= request.fewest
+            return pool.most(pool.nodes_with_capacity(need, request.barred), need.selector) >= request.fewest
 
         return bisect_left(range(len(self._ending) + 1), True, key=fits)
 
-    def _after(self, ended: int) -> Pool:
+    def _after(self, ended: int) -> NodePool:
         pool = self._outlook.outlook()
         pool.give_back((holder.need, node) for holder in self._ending[:ended] for node in holder.nodes)
         return pool
@@ -53,7 +53,7 @@ class Reservation:
         return self._ending[self._ends_needed - 1].ends_at if 0 < self._ends_needed <= len(self._ending) else math.inf
 
     @cached_property
-    def _then(self) -> Pool:
+    def _then(self) -> NodePool:
         return self._after(self._ends_needed if self.start_at < math.inf else 0)
 
     @cached_property
@@ -61,17 +61,17 @@ class Reservation:
         return self._then.nearest(self.bid.need, self.bid.request.fewest, self.bid.request.barred)
 
     @cached_property
-    def kept(self) -> Table:
+    def kept(self) -> CapacityTable:
         """The free room that others must leave."""
         return self._then.needed_of(self._pool, self.bid.need, self.nodes)
 
 
-def barred_from(bid: Bid, reservations: Sequence[Reservation], now: float) -> frozenset[str]:
+def find_barred_nodes(bid: CappedRequest, reservations: Sequence[BackfillReservation], now: float) -> frozenset[str]:
     """Return the nodes on which ``bid`` must not claim room."""
     return bid.request.barred.union(*(reservation.nodes for reservation in reservations if not reservation.admits(bid, now)))
 
 
-def kept_from(bid: Bid, reservations: Sequence[Reservation], now: float) -> Table | None:
+def reserved_capacity(bid: CappedRequest, reservations: Sequence[BackfillReservation], now: float) -> CapacityTable | None:
     """Return the free room that ``bid`` must leave. Reservations overlap, because their jobs can use the same nodes in turn."""
     tables = [reservation.kept for reservation in reservations if not reservation.admits(bid, now)]
     return reduce(np.maximum, tables) if tables else None

@@ -15,42 +15,42 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from orchestrator.core.model.claims import Eviction, Remedy
-from orchestrator.core.model.resources import ROUNDING, Need
-from orchestrator.core.model.workloads import Holder, Request
-from orchestrator.core.scheduling.pool import Pool
-from orchestrator.core.scheduling.quota_shares import Account, Shares
+from orchestrator.core.model.claims import EvictionKind, PlannedEviction
+from orchestrator.core.model.resources import ROUNDING, NodeRequirements
+from orchestrator.core.model.workloads import PlacementRequest, RunningJob
+from orchestrator.core.scheduling.pool import NodePool
+from orchestrator.core.scheduling.quota_shares import QuotaAccount, QuotaAccounts
 
 
-class Bid(NamedTuple):
+class CappedRequest(NamedTuple):
     """A request as far as its quota allows it: ``need`` may name fewer GPU types, and ``nodes`` may be lower."""
 
-    request: Request
-    need: Need
+    request: PlacementRequest
+    need: NodeRequirements
     nodes: int
     in_quota: bool
 
 
-class Seat(NamedTuple):
+class PreemptionCandidate(NamedTuple):
     """The room of one holder on one node. ``free_at``: 0 unless the holder is in its minimum run."""
 
-    holder: Holder
+    holder: RunningJob
     node: str
     cost: float
     free_at: float
 
 
-Tiers = Sequence[Sequence[Seat]]
+CandidateTiers = Sequence[Sequence[PreemptionCandidate]]
 
 
-class Choice(NamedTuple):
+class VictimSelection(NamedTuple):
     nodes: tuple[str, ...]
-    seats: tuple[Seat, ...]
+    seats: tuple[PreemptionCandidate, ...]
 
 
-def offers(bid: Bid, shares: Shares, now: float) -> list[list[Seat]]:
+def list_candidates(bid: CappedRequest, shares: QuotaAccounts, now: float) -> list[list[PreemptionCandidate]]:
     """Return the seats that ``bid`` may take, in tiers: idle spares, borrowers, jobs within the quota, jobs in their minimum run."""
-    tiers: dict[tuple[int, ...], list[Seat]] = {}
+    tiers: dict[tuple[int, ...], list[PreemptionCandidate]] = {}
     own = shares.of(bid.request.project)
     for account in shares.accounts.values():
         behind = [(one, one.training) for one in _behind_in_project(bid, own)] if account is own else _borrowers(bid, shares, account)
@@ -60,14 +60,14 @@ def offers(bid: Bid, shares: Shares, now: float) -> list[list[Seat]]:
                 priority = holder.priority if account is own else bid.request.priority  # it means nothing in another project
                 tier = tiers.setdefault((3,) if free_at else (1 if account.borrows(holder) else 2, priority, -holder.level), [])
                 cost = holder.cost
-                tier += [Seat(holder, node, cost, free_at) for node in nodes]
+                tier += [PreemptionCandidate(holder, node, cost, free_at) for node in nodes]
     for holder in shares.with_spares:
         if holder in (account := shares.of(holder.project)).holders and _gives_spares(bid, own, account, holder):
-            tiers.setdefault((0,), []).extend(Seat(holder, node, 0.0, 0.0) for node in sorted(holder.idle))
+            tiers.setdefault((0,), []).extend(PreemptionCandidate(holder, node, 0.0, 0.0) for node in sorted(holder.idle))
     return [seats for _, seats in sorted(tiers.items())]
 
 
-def _gives_spares(bid: Bid, own: Account, account: Account, holder: Holder) -> bool:
+def _gives_spares(bid: CappedRequest, own: QuotaAccount, account: QuotaAccount, holder: RunningJob) -> bool:
     request = bid.request
     if request.replaces:  # it keeps all its other nodes waiting
         return account is not own or holder.priority <= request.priority
@@ -78,7 +78,7 @@ def _gives_spares(bid: Bid, own: Account, account: Account, holder: Holder) -> b
     return 0 < own.share(bid.need.gpus * bid.nodes) < account.share()
 
 
-def _behind_in_project(bid: Bid, account: Account) -> Iterator[Holder]:
+def _behind_in_project(bid: CappedRequest, account: QuotaAccount) -> Iterator[RunningJob]:
     key = bid.request.key
     if key.level:  # age alone does not count, because the other job soon reaches the next level
         key = key._replace(created_at=math.inf)
@@ -86,7 +86,7 @@ def _behind_in_project(bid: Bid, account: Account) -> Iterator[Holder]:
     return reversed(behind if bid.in_quota or not account.project.quota else [*filter(account.borrows, behind)])
 
 
-def _borrowers(bid: Bid, shares: Shares, other: Account) -> Iterator[tuple[Holder, tuple[str, ...]]]:
+def _borrowers(bid: CappedRequest, shares: QuotaAccounts, other: QuotaAccount) -> Iterator[tuple[RunningJob, tuple[str, ...]]]:
     """Yield the borrowers of another project that must make room, the last first, each with the nodes that it may lose."""
     request, share = bid.request, shares.of(bid.request.project).share(bid.need.gpus * bid.nodes)
     excess = (other.share() - share) * other.project.weight + ROUNDING  # GPUs that it can lose, and still have no lower share
@@ -107,10 +107,10 @@ def _borrowers(bid: Bid, shares: Shares, other: Account) -> Iterator[tuple[Holde
                 yield holder, nodes[-count:]
 
 
-def over_limit(bid: Bid, account: Account) -> list[Holder] | None:
+def find_victims_over_limit(bid: CappedRequest, account: QuotaAccount) -> list[RunningJob] | None:
     """Return the project's jobs that must end so that ``bid`` stays within the limit. None: too few are behind it."""
     assert account.project.limit is not None
-    excess, chosen = account.used + bid.need.gpus * bid.nodes - account.project.limit, list[Holder]()
+    excess, chosen = account.used + bid.need.gpus * bid.nodes - account.project.limit, list[RunningJob]()
     borrowers = filter(account.has_no_quota_for, reversed(account.holders)) if bid.in_quota else ()  # also those ahead
     for holder in dict.fromkeys((*borrowers, *_behind_in_project(bid, account))):
         if excess > 0 and holder.preemptible and not holder.stays and holder.need.gpus:
@@ -119,30 +119,34 @@ def over_limit(bid: Bid, account: Account) -> list[Holder] | None:
     return chosen if excess <= 0 else None
 
 
-def choose(before: Pool, after: Pool, bid: Bid, count: int, tiers: Callable[[], Tiers], barred: Collection[str]) -> Choice | None:
+def choose_victims(
+    before: NodePool, after: NodePool, bid: CappedRequest, count: int, tiers: Callable[[], CandidateTiers], barred: Collection[str]
+) -> VictimSelection | None:
     """Return ``count`` nodes and the seats to take there. Both pools are outlooks; the offered seats become free in ``after``."""
-    offered: list[Seat] = []
+    offered: list[PreemptionCandidate] = []
     for tier in _after_none(tiers):
         offered += tier
         after.give_back((seat.holder.need, seat.node) for seat in tier)
-        fitting = after.with_room(bid.need, barred)
+        fitting = after.nodes_with_capacity(bid.need, barred)
         if after.most(fitting, bid.need.selector) >= count:
-            on_node: dict[str, list[Seat]] = {}
+            on_node: dict[str, list[PreemptionCandidate]] = {}
             for seat in offered:
                 on_node.setdefault(seat.node, []).append(seat)
             domains = after.domains(fitting, bid.need.selector, count)
-            return min((_cheapest(before, bid, count, nodes, on_node) for nodes in domains), key=lambda choice: _price(choice.seats))
+            return min((_choose_cheapest(before, bid, count, nodes, on_node) for nodes in domains), key=lambda choice: _price(choice.seats))
     return None
 
 
-def _after_none(tiers: Callable[[], Tiers]) -> Iterator[Sequence[Seat]]:
+def _after_none(tiers: Callable[[], CandidateTiers]) -> Iterator[Sequence[PreemptionCandidate]]:
     yield ()
     yield from tiers()
 
 
-def _cheapest(pool: Pool, bid: Bid, count: int, nodes: list[str], on_node: dict[str, list[Seat]]) -> Choice:
+def _choose_cheapest(
+    pool: NodePool, bid: CappedRequest, count: int, nodes: list[str], on_node: dict[str, list[PreemptionCandidate]]
+) -> VictimSelection:
     """Choose among the nodes of one domain. A victim that frees several useful nodes spreads its cost over them."""
-    needed = {node: _enough(pool, bid.need, node, on_node.get(node, [])) for node in nodes}
+    needed = {node: _choose_on_node(pool, bid.need, node, on_node.get(node, [])) for node in nodes}
     useful = Counter(seat.holder.id for seats in needed.values() for seat in seats)
 
     def rank(node: str) -> tuple[object, ...]:
@@ -151,10 +155,10 @@ def _cheapest(pool: Pool, bid: Bid, count: int, nodes: list[str], on_node: dict[
         return free_at, node in bid.request.avoided, cost, *ties
 
     chosen = sorted(nodes, key=rank)[:count]
-    return Choice(tuple(chosen), tuple(seat for node in chosen for seat in needed[node]))
+    return VictimSelection(tuple(chosen), tuple(seat for node in chosen for seat in needed[node]))
 
 
-def _price(seats: Sequence[Seat]) -> tuple[float, float, int, float, str]:
+def _price(seats: Sequence[PreemptionCandidate]) -> tuple[float, float, int, float, str]:
     """Order sets of seats by when they are free, their cost, the number of victims, and then the youngest victims first."""
     if not seats:
         return 0.0, 0.0, 0, 0.0, ""
@@ -163,7 +167,7 @@ def _price(seats: Sequence[Seat]) -> tuple[float, float, int, float, str]:
     return max(seat.free_at for seat in seats), sum(costs.values()), len(costs), -oldest, seats[0].holder.id
 
 
-def _enough(pool: Pool, need: Need, node: str, seats: list[Seat]) -> list[Seat]:
+def _choose_on_node(pool: NodePool, need: NodeRequirements, node: str, seats: list[PreemptionCandidate]) -> list[PreemptionCandidate]:
     """Return cheap seats on one node that make room for ``need``. All of them together do."""
     lacking = [wanted - free - ROUNDING for wanted, free in zip(pool.vector(need), pool.free_on(node), strict=True)]
     if max(lacking) <= 0:
@@ -186,30 +190,30 @@ def _enough(pool: Pool, need: Need, node: str, seats: list[Seat]) -> list[Seat]:
     return kept if alone is None else min(kept, alone, key=_price)
 
 
-def evictions(pool: Pool, choice: Choice) -> list[tuple[Holder, Eviction]]:
+def plan_evictions(pool: NodePool, choice: VictimSelection) -> list[tuple[RunningJob, PlannedEviction]]:
     """Return the cheapest remedy for each victim. Claims the room to which victims move."""
-    taken: dict[Holder, list[str]] = {}
+    taken: dict[RunningJob, list[str]] = {}
     for seat in choice.seats:
         taken.setdefault(seat.holder, []).append(seat.node)
     return [(holder, _remedy(pool, holder, tuple(nodes), choice.nodes)) for holder, nodes in taken.items()]
 
 
-def _remedy(pool: Pool, holder: Holder, nodes: tuple[str, ...], claimed: tuple[str, ...]) -> Eviction:
+def _remedy(pool: NodePool, holder: RunningJob, nodes: tuple[str, ...], claimed: tuple[str, ...]) -> PlannedEviction:
     training = len(set(nodes) - holder.idle)
     if not training:
-        return Eviction(holder.id, holder.attempt, Remedy.SPARE, nodes)
+        return PlannedEviction(holder.id, holder.attempt, EvictionKind.SPARE, nodes)
     if holder.moves:
         need = holder.need.on(holder.need.selector.beside(holder.labels))
-        elsewhere = pool.with_room(need, {*claimed, *holder.nodes, *holder.barred})
+        elsewhere = pool.nodes_with_capacity(need, {*claimed, *holder.nodes, *holder.barred})
         lacking = max(0, training - len(holder.idle - set(nodes)))
         if pool.most(elsewhere, need.selector) >= lacking:
             to = pool.outlook().take(need, lacking, among=elsewhere) if lacking else None
             pool.claim(need, to or ())
-            return Eviction(holder.id, holder.attempt, Remedy.MOVE, nodes, tuple(to or ()))
+            return PlannedEviction(holder.id, holder.attempt, EvictionKind.MOVE, nodes, tuple(to or ()))
         if holder.fewest is not None and len(holder.nodes) - len(nodes) >= holder.fewest:
-            return Eviction(holder.id, holder.attempt, Remedy.SHRINK, nodes)
-    return suspension(holder)
+            return PlannedEviction(holder.id, holder.attempt, EvictionKind.SHRINK, nodes)
+    return plan_suspension(holder)
 
 
-def suspension(holder: Holder) -> Eviction:
-    return Eviction(holder.id, holder.attempt, Remedy.SUSPEND, holder.nodes)
+def plan_suspension(holder: RunningJob) -> PlannedEviction:
+    return PlannedEviction(holder.id, holder.attempt, EvictionKind.SUSPEND, holder.nodes)

@@ -11,8 +11,8 @@ from typing import Any
 from pydantic import ValidationError
 
 from keepstep.common.validation.field_paths import ENTRIES, GOAL_REQUIRED, lacks_goal, split_field_name
-from orchestrator.core.spec.errors import FieldError, InvalidSpec, problems, section_of
-from orchestrator.core.spec.job_spec import JobSpec, dump, without_values
+from orchestrator.core.spec.errors import FieldError, InvalidSpecError, list_field_errors, section_model
+from orchestrator.core.spec.job_spec import JobSpec, dump_spec, split_secret_values
 from orchestrator.core.spec.sections import FOLLOW_GPUS
 
 BELONGS_TO = {"strategy": "framework", "left_out": "bundle"}  # reset the first field if only the second one changes
@@ -27,16 +27,16 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
     A mapping changes only the entries that it names. Null removes an entry of env, secrets, labels, inputs or outputs.
     For ranks, cores and memory, it lets the server choose.
     """
-    whole = dump(spec)
+    whole = dump_spec(spec)
     whole["resources"] |= dict.fromkeys(spec.resources.left_open)
     if spec.roles is not None:
         del whole["resources"]["processes_per_node"]  # follows from roles and nodes
     if lacks_goal(changes):
-        raise InvalidSpec(FieldError("sweep.metric.goal", GOAL_REQUIRED))
+        raise InvalidSpecError(FieldError("sweep.metric.goal", GOAL_REQUIRED))
     changed: set[tuple[str, ...]] = set()
     for where, value in _leaves(changes):
         if where in changed:
-            raise InvalidSpec(FieldError(".".join(where), TWICE))
+            raise InvalidSpecError(FieldError(".".join(where), TWICE))
         changed.add(where)
         _put(whole, where, value)
     for field, other in BELONGS_TO.items():
@@ -47,7 +47,7 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
     try:
         return JobSpec.model_validate(whole)
     except ValidationError as error:
-        raise InvalidSpec(*problems(error)) from error
+        raise InvalidSpecError(*list_field_errors(error)) from error
 
 
 def with_live_changes(spec: JobSpec, changes: Mapping[str, Any]) -> tuple[JobSpec, Mapping[str, str]]:
@@ -57,8 +57,8 @@ def with_live_changes(spec: JobSpec, changes: Mapping[str, Any]) -> tuple[JobSpe
     allowed = (*LIVE_FIELDS, *(f"secrets.{name}" for name in spec.secrets))
     if any(name not in allowed or value is None for name, value in changes.items()):  # a wrong name may be a secret's value
         text = f"an active job takes new values only for {', '.join(allowed)}. For other changes, cancel it and use `keepstep retry --set`"
-        raise InvalidSpec(FieldError("set", text))
-    changed, values = without_values(with_changes(spec, changes))
+        raise InvalidSpecError(FieldError("set", text))
+    changed, values = split_secret_values(with_changes(spec, changes))
     return spec.model_copy(update={"priority": changed.priority, "restart": changed.restart}), values
 
 
@@ -66,9 +66,9 @@ def _leaves(changes: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], Any]]
     for name, value in changes.items():
         where = split_field_name(name)
         if where[0] == "start_from":
-            raise InvalidSpec(FieldError("start_from", NOT_OF_A_RETRY))
+            raise InvalidSpecError(FieldError("start_from", NOT_OF_A_RETRY))
         info = JobSpec.model_fields.get(name)
-        if isinstance(value, Mapping) and info is not None and (name in ENTRIES or section_of(info) is not None):
+        if isinstance(value, Mapping) and info is not None and (name in ENTRIES or section_model(info) is not None):
             yield from (((name, str(inner)), item) for inner, item in value.items())
         else:
             yield where, value
@@ -80,15 +80,15 @@ def _put(whole: dict[str, Any], where: tuple[str, ...], value: Any) -> None:
         return
     section, name, *below = where
     info = JobSpec.model_fields.get(section)
-    if whole.get(section) is None and (info is None or section_of(info) is not None):
+    if whole.get(section) is None and (info is None or section_model(info) is not None):
         whole[section] = {}
     inner = whole.get(section)
     if not isinstance(inner, dict):
-        raise InvalidSpec(FieldError(".".join(where), f"unknown field; {section} has no fields of its own"))
+        raise InvalidSpecError(FieldError(".".join(where), f"unknown field; {section} has no fields of its own"))
     if below:
         siblings = inner.get(name)
         if not isinstance(siblings, dict | None):
-            raise InvalidSpec(FieldError(".".join(where), f"unknown field; {section}.{name} has no fields of its own"))
+            raise InvalidSpecError(FieldError(".".join(where), f"unknown field; {section}.{name} has no fields of its own"))
         inner[name] = {**(siblings or {}), below[0]: value}
     elif value is not None or section not in ENTRIES:
         inner[name] = value
@@ -96,4 +96,4 @@ def _put(whole: dict[str, Any], where: tuple[str, ...], value: Any) -> None:
         del inner[name]
     else:
         known = ", ".join(sorted(inner)) or "nothing"
-        raise InvalidSpec(FieldError(".".join(where), f"does not exist, so it cannot be removed; {section} has {known[:200]}"))
+        raise InvalidSpecError(FieldError(".".join(where), f"does not exist, so it cannot be removed; {section} has {known[:200]}"))

@@ -54,7 +54,7 @@ class FieldError:
     message: str
 
 
-class InvalidSpec(ValueError):
+class InvalidSpecError(ValueError):
     """The spec was refused. ``problems`` has one entry for each bad field."""
 
     def __init__(self, *problems: FieldError) -> None:
@@ -62,13 +62,13 @@ class InvalidSpec(ValueError):
         self.problems = problems
 
 
-def section_of(info: FieldInfo) -> type[BaseModel] | None:
+def section_model(info: FieldInfo) -> type[BaseModel] | None:
     """Return the model of a field that is a section of the spec, even if it may be null. None for any other field."""
     kinds = () if get_origin(info.annotation) is tuple else (info.annotation, *get_args(info.annotation))
     return next((kind for kind in kinds if isinstance(kind, type) and issubclass(kind, BaseModel)), None)
 
 
-def problems(error: ValidationError, model: type[BaseModel] = JobSpec) -> list[FieldError]:
+def list_field_errors(error: ValidationError, model: type[BaseModel] = JobSpec) -> list[FieldError]:
     """Return an error for each bad field of ``model``, in order. At most MAX_PROBLEMS + 1, so that callers notice more."""
     found: dict[str, FieldError] = {}
     for item in error.errors(include_url=False):
@@ -96,7 +96,7 @@ def _locate(loc: tuple[int | str, ...], section: type[BaseModel]) -> tuple[list[
         if get_origin(info.annotation) is tuple and (entry := get_args(info.annotation)[0]) is After and len(loc) > depth + 1:
             below, inner_info, section = _locate(loc[depth + 2 :], entry)
             return [*path, str(loc[depth + 1]), *below], inner_info or (None if below else info), section
-        if (inner := section_of(info)) is not None:
+        if (inner := section_model(info)) is not None:
             if depth + 1 == len(loc):
                 return path, info, section
             section = inner
@@ -114,7 +114,7 @@ def _message(item: Any, info: FieldInfo | None, section: type[BaseModel]) -> str
         return _describe_unknown_field(str(item["loc"][-1]), section)
     if item["type"] in ("model_type", "model_attributes_type") and info is None:
         return f"{'the job spec' if section is JobSpec else 'the body'} must be a mapping of fields"
-    return sentence(item, info.description if info is not None else None)
+    return describe_field_error(item, info.description if info is not None else None)
 
 
 def _describe_unknown_field(name: str, section: type[BaseModel]) -> str:
@@ -132,21 +132,21 @@ def _find_longer_names(name: str, section: type[BaseModel]) -> list[str]:
     for field, info in public_fields(section).items():
         if field == name or field.startswith(f"{name}_"):
             found.append(field)
-        inner = section_of(info)
+        inner = section_model(info)
         if inner is not None:
             found += [f"{field}.{below}" for below in _find_longer_names(name, inner)]
     return found
 
 
-def sentence(item: Any, allowed: str | None) -> str:
+def describe_field_error(item: Any, allowed: str | None) -> str:
     """Describe one pydantic error. ``allowed``: the description of the field, which states its limit."""
     what = WHAT.get(item["type"], item["msg"])
     show_value = item["type"] != "missing" and item["loc"][:1] != ("secrets",)  # never repeat a secret
-    given = f", got {_short(item['input'])}" if show_value else ""
+    given = f", got {_abbreviate_value(item['input'])}" if show_value else ""
     return f"{what}{given}" + (f". Allowed: {allowed}" if allowed else "")
 
 
-def _short(value: object) -> str:
+def _abbreviate_value(value: object) -> str:
     try:
         text = ascii(value) if isinstance(value, str) else repr(value)
     except (RecursionError, ValueError):  # nested too deeply, or a number with thousands of digits

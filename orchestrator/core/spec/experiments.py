@@ -9,58 +9,58 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field, field_validator, model_validator
 
-from orchestrator.core.spec.sections import MAX_NODES, Section
-from orchestrator.core.spec.value_types import EnvName, refuse
+from orchestrator.core.spec.sections import MAX_NODES, SpecSection
+from orchestrator.core.spec.value_types import EnvName, make_spec_error
 
 MAX_MEMBERS = 20_000
-Parameter = tuple[str, ...] | dict[Literal["uniform", "log_uniform", "range"], tuple[float, float]]
+SweepParameter = tuple[str, ...] | dict[Literal["uniform", "log_uniform", "range"], tuple[float, float]]
 _RISING = re.compile(r"(?<![a-z])(acc|accuracy|auc|auroc|bleu|f1|iou|map|precision|recall|reward|rouge)(?![a-z])", re.IGNORECASE)
 _FORMS = "must be a list of values, {uniform: [low, high]}, {log_uniform: [low, high]} or {range: [first, last]}"
 
 
-class After(Section):
+class After(SpecSection):
     """A job that must end first."""
 
     job: str = Field(min_length=1, max_length=200, description="Id or name of the job. KeepStep replaces a name by the id at submit.")
     state: Literal["succeeded", "failed", "ended"] = Field(default="succeeded", description="succeeded, failed, or ended in any way.")
 
 
-def _parameter(value: object) -> Parameter:
+def _parameter(value: object) -> SweepParameter:
     """Report one error for the parameter, instead of one for each form that it might have."""
     if isinstance(value, list | tuple):
         return _values(value)
     if not (isinstance(value, dict) and len(value) == 1 and value.keys() <= {"uniform", "log_uniform", "range"}):
-        raise refuse(_FORMS)
+        raise make_spec_error(_FORMS)
     ((kind, ends),) = value.items()
     low = high = math.nan
     with suppress(TypeError, ValueError, OverflowError):
         low, high = map(float, ends if isinstance(ends, list | tuple) else ())  # YAML reads 1e-4 as text
     if not -1e15 <= low <= high <= 1e15:
-        raise refuse(f"{kind} needs two numbers between -10^15 and 10^15, the lower one first")
+        raise make_spec_error(f"{kind} needs two numbers between -10^15 and 10^15, the lower one first")
     if kind == "log_uniform" and low <= 0:
-        raise refuse("log_uniform needs numbers above 0; use uniform")
+        raise make_spec_error("log_uniform needs numbers above 0; use uniform")
     if kind == "range" and not (low.is_integer() and high.is_integer()):
-        raise refuse("range needs whole numbers; use uniform")
+        raise make_spec_error("range needs whole numbers; use uniform")
     return {kind: (low, high)}
 
 
 def _values(given: list[object] | tuple[object, ...]) -> tuple[str, ...]:
     if not 1 <= len(given) <= MAX_MEMBERS or not all(isinstance(value, str | int | float) for value in given):
-        raise refuse(f"must have 1 to {MAX_MEMBERS} strings or numbers")
+        raise make_spec_error(f"must have 1 to {MAX_MEMBERS} strings or numbers")
     values = tuple(str(value).lower() if isinstance(value, bool) else str(value) for value in given)
     if any(len(value) > 1000 or not value.isprintable() for value in values):
-        raise refuse("each value must have at most 1000 characters, all printable")
+        raise make_spec_error("each value must have at most 1000 characters, all printable")
     return values
 
 
-def choices(parameter: Parameter) -> tuple[str, ...] | range | None:
+def list_choices(parameter: SweepParameter) -> tuple[str, ...] | range | None:
     """Return the values that a parameter can have; None if it is continuous."""
     if isinstance(parameter, tuple):
         return parameter
     return range(int(parameter["range"][0]), int(parameter["range"][1]) + 1) if "range" in parameter else None
 
 
-class SweepMetric(Section):
+class SweepMetric(SpecSection):
     """How to rank the members."""
 
     name: str = Field(min_length=1, max_length=200, description="A metric of `run.step`, 1 to 200 characters.")
@@ -69,25 +69,26 @@ class SweepMetric(Section):
     @model_validator(mode="after")
     def _default_is_plausible(self) -> SweepMetric:
         if "goal" not in self.model_fields_set and _RISING.search(self.name) and "loss" not in self.name.lower():
-            raise refuse("is required, because higher values of this metric are usually better; use maximize", "sweep.metric.goal")
+            raise make_spec_error("is required, because higher values of this metric are usually better; use maximize", "sweep.metric.goal")
         return self
 
 
-class Halving(Section):
+class Halving(SpecSection):
     """Successive halving: all members stop at a rung, and only the best go on."""
 
     min_steps: int = Field(ge=1, le=10**12, description="Steps to the first rung, from 1 to below `success.steps`.")
     factor: int = Field(default=3, ge=2, le=100, description="One in this many goes on, to a rung this many times as far; 2 to 100.")
 
 
-class Sweep(Section):
+class Sweep(SpecSection):
     """Jobs that differ in their variables."""
 
-    parameters: dict[EnvName, Annotated[Parameter, BeforeValidator(_parameter)]] = Field(
-        min_length=1, max_length=32,
+    parameters: dict[EnvName, Annotated[SweepParameter, BeforeValidator(_parameter)]] = Field(
+        min_length=1,
+        max_length=32,
         description="1 to 32 variables, each with a list of values, {uniform: [low, high]}, {log_uniform: [low, high]} or"
         " {range: [first, last]}. `$NAME` in the command stands for the value.",
-    )  # fmt: skip
+    )
     count: int | None = Field(
         default=None, ge=1, le=MAX_MEMBERS, description=f"Members with random values, 1 to {MAX_MEMBERS}; null: one for each combination."
     )
@@ -99,7 +100,7 @@ class Sweep(Section):
     @property
     def combinations(self) -> int | None:
         """None if a parameter is continuous."""
-        return math.prod(len(choices(parameter) or ()) for parameter in self.parameters.values()) or None
+        return math.prod(len(list_choices(parameter) or ()) for parameter in self.parameters.values()) or None
 
     @property
     def size(self) -> int:
@@ -112,17 +113,17 @@ class Sweep(Section):
     @model_validator(mode="after")
     def _has_a_size(self) -> Sweep:
         if not self.size:
-            raise refuse("is required with uniform or log_uniform; say how many members to draw", "sweep.count")
+            raise make_spec_error("is required with uniform or log_uniform; say how many members to draw", "sweep.count")
         if self.size > MAX_MEMBERS:
-            raise refuse(f"have more than {MAX_MEMBERS} combinations; use fewer values, or set sweep.count", "sweep.parameters")
+            raise make_spec_error(f"have more than {MAX_MEMBERS} combinations; use fewer values, or set sweep.count", "sweep.parameters")
         if self.size > (self.combinations or MAX_MEMBERS):
-            raise refuse(f"is more than the {self.combinations} combinations of the parameters; leave it out", "sweep.count")
+            raise make_spec_error(f"is more than the {self.combinations} combinations of the parameters; leave it out", "sweep.count")
         if self.halving is not None and self.metric is None:
-            raise refuse("is required for halving; for example, use {name: loss, goal: minimize}", "sweep.metric")
+            raise make_spec_error("is required for halving; for example, use {name: loss, goal: minimize}", "sweep.metric")
         return self
 
 
-class Study(Section):
+class Study(SpecSection):
     """Short trials that answer one question about the job. `keepstep study` fills this in."""
 
     kind: Literal["resume", "precision", "scaling", "compare", "preflight"] = Field(
@@ -171,5 +172,5 @@ class Study(Section):
         )
         for field, is_broken, text in rules:
             if is_broken:
-                raise refuse(text, f"study.{field}")
+                raise make_spec_error(text, f"study.{field}")
         return self

@@ -9,15 +9,15 @@ from pydantic import BeforeValidator, Field, StringConstraints, ValidationError,
 
 from keepstep.client.transfer.upload_manifest import SCHEME, UPLOAD_ID
 from keepstep.common.validation.secret_detection import has_url_secret
-from orchestrator.core.spec.sections import Section
-from orchestrator.core.spec.value_types import STORED, refuse
+from orchestrator.core.spec.sections import SpecSection
+from orchestrator.core.spec.value_types import STORED, make_spec_error
 
 InputName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_][A-Za-z0-9._-]*$", max_length=100)]
 _PLACE = re.compile(r"(/|file:///|(?!file:|local:)[a-z][a-z0-9+.-]*://[^/])[^\x00-\x1f]{0,2000}")
 _FORMS = "must be an absolute path, a URL such as s3://bucket/folder, or {job: NAME, output: NAME}"
 
 
-class JobOutput(Section):
+class JobOutput(SpecSection):
     """An output of another job."""
 
     job: str = Field(min_length=1, max_length=200, description="Id or name of the job. KeepStep replaces a name by the id at submit.")
@@ -31,16 +31,18 @@ def _source(value: object, info: ValidationInfo) -> object:
         try:
             return JobOutput.model_validate(value)
         except ValidationError:
-            raise refuse(_FORMS) from None
+            raise make_spec_error(_FORMS) from None
     if not _PLACE.fullmatch(value) or "::" in value:
-        raise refuse(f"{_FORMS}; to use a folder of your own machine, run `keepstep upload FOLDER`")
+        raise make_spec_error(f"{_FORMS}; to use a folder of your own machine, run `keepstep upload FOLDER`")
     if value.startswith(SCHEME) and not re.fullmatch(UPLOAD_ID, value.removeprefix(SCHEME)):
-        raise refuse("is not an upload; `keepstep upload --list` shows them")
+        raise make_spec_error("is not an upload; `keepstep upload --list` shows them")
     if value.startswith(("http://", "https://")):
-        raise refuse("must not be a web address, because KeepStep cannot list it or notice changes; download it, then `keepstep upload` it")
+        raise make_spec_error(
+            "must not be a web address, because KeepStep cannot list it or notice changes; download it, then `keepstep upload` it"
+        )
     if has_url_secret(value) and info.context != STORED:
-        raise refuse("must not contain a password, key or signature; put credentials on the nodes, or for S3 into `secrets`")
+        raise make_spec_error("must not contain a password, key or signature; put credentials on the nodes, or for S3 into `secrets`")
     return value
 
 
-Source = Annotated[str | JobOutput, BeforeValidator(_source)]
+InputLocation = Annotated[str | JobOutput, BeforeValidator(_source)]

@@ -11,7 +11,16 @@ from pydantic.fields import FieldInfo
 from pydantic.json_schema import SkipJsonSchema
 
 from keepstep.common.validation.secret_detection import has_url_secret
-from orchestrator.core.spec.value_types import STORED, AnyNumber, Argument, LabelName, LabelValue, OrLatest, refuse, refuse_invisible
+from orchestrator.core.spec.value_types import (
+    STORED,
+    AnyNumber,
+    Argument,
+    LabelName,
+    LabelValue,
+    OrLatest,
+    make_spec_error,
+    refuse_invisible,
+)
 from workers.contract.group_spec import SAVED_PREFIX
 
 HOUR = 3600.0
@@ -32,7 +41,7 @@ Hidden = Annotated[T, _HIDDEN]  # a valid field that users need not learn: KeepS
 GpuName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9 ._-]*$", max_length=63)]
 
 
-class Section(BaseModel):
+class SpecSection(BaseModel):
     """A part of the spec: strict, immutable, and without unknown fields."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False, hide_input_in_errors=True)
@@ -43,7 +52,7 @@ def public_fields(model: type[BaseModel]) -> dict[str, FieldInfo]:
     return {name: info for name, info in model.model_fields.items() if _HIDDEN not in info.metadata}
 
 
-class Resources(Section):
+class Resources(SpecSection):
     """What the job reserves on its nodes. It gets all of it or does not start."""
 
     nodes: int = Field(default=1, ge=1, le=MAX_NODES, description=f"Number of different nodes, 1 to {MAX_NODES}.")
@@ -66,10 +75,12 @@ class Resources(Section):
     )
     gpus_per_node: int = Field(default=0, ge=0, le=64, description="GPUs on each node, 0 to 64. Ranks see only these GPUs.")
     gpu_type: tuple[GpuName, ...] = Field(
-        default=(), strict=False, max_length=16,
+        default=(),
+        strict=False,
+        max_length=16,
         description="A name such as H100, or a list of up to 16; letters, digits, spaces and . _ -, in any case. Empty: any type. All nodes"
         " of the job have the same type, unless you list several.",
-    )  # fmt: skip
+    )
     cpus_per_node: float = Field(
         default_factory=lambda: DEFAULT_CPUS,
         gt=0,
@@ -77,18 +88,23 @@ class Resources(Section):
         description=f"CPU cores on each node, above 0, up to {MAX_CPUS}. Default: the GPUs' share of the node, or 1 without GPUs.",
     )
     memory_gb: float = Field(
-        default_factory=lambda: DEFAULT_MEMORY_GB, gt=0, le=65536,
+        default_factory=lambda: DEFAULT_MEMORY_GB,
+        gt=0,
+        le=65536,
         description="Host memory on each node in GiB (2^30 bytes), above 0, up to 65536. It is reserved. If the job's project has a Unix "
         "user, it is also a limit, and snapshots count toward it. Default: the GPUs' share of the node, or 2 without GPUs.",
-    )  # fmt: skip
+    )
     devices_per_node: int | None = Field(
-        default=None, ge=1, le=64,
+        default=None,
+        ge=1,
+        le=64,
         description="Replicas of `mirrored` in its one process, 1 to 64; null: gpus_per_node, else 1. Without GPUs, they share the CPU.",
-    )  # fmt: skip
+    )
     node_labels: dict[LabelName, LabelValue] = Field(
-        default_factory=dict, max_length=16,
+        default_factory=dict,
+        max_length=16,
         description="Labels that each node must have, such as {pool: spot}: at most 16, with names and values as in `labels`.",
-    )  # fmt: skip
+    )
     same_label: LabelName | None = Field(
         default=None, description="Name of a node label, such as rack, that must have the same value on all nodes of the job; null: none."
     )
@@ -102,7 +118,7 @@ class Resources(Section):
     @classmethod
     def _type_needs_gpus(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
         if value and info.data.get("gpus_per_node") == 0:
-            raise refuse("is set, but gpus_per_node is 0; ask for at least 1 GPU, or leave gpu_type out")
+            raise make_spec_error("is set, but gpus_per_node is 0; ask for at least 1 GPU, or leave gpu_type out")
         return value
 
     @field_validator("min_nodes")
@@ -110,7 +126,7 @@ class Resources(Section):
     def _min_nodes_within_nodes(cls, value: int | None, info: ValidationInfo) -> int | None:
         nodes = info.data.get("nodes")
         if value is not None and nodes is not None and value > nodes:
-            raise refuse(f"{value} is more than nodes = {nodes}; lower min_nodes or raise nodes")
+            raise make_spec_error(f"{value} is more than nodes = {nodes}; lower min_nodes or raise nodes")
         return value
 
     @field_validator("processes_per_node")
@@ -119,7 +135,7 @@ class Resources(Section):
         nodes = info.data.get("nodes")
         if nodes is not None and nodes * value > MAX_WORLD_SIZE:
             ranks = f"{nodes} nodes x {value} processes are {nodes * value} ranks"
-            raise refuse(f"{ranks}; the limit is {MAX_WORLD_SIZE}; lower nodes or processes_per_node")
+            raise make_spec_error(f"{ranks}; the limit is {MAX_WORLD_SIZE}; lower nodes or processes_per_node")
         return value
 
     @property
@@ -132,7 +148,7 @@ class Resources(Section):
         return self.nodes * self.processes_per_node
 
 
-class Roles(Section):
+class Roles(SpecSection):
     """How many ranks have each role. Ranks get them in this order."""
 
     chief: int = Field(default=1, ge=1, le=1, description="Runs the training loop; exactly 1.")
@@ -144,12 +160,14 @@ class Roles(Section):
         return tuple(role for role, count in self for _ in range(count))
 
 
-class Checkpoint(Section):
+class Checkpoint(SpecSection):
     storage: str | None = Field(
-        default=None, min_length=1, max_length=1000,
+        default=None,
+        min_length=1,
+        max_length=1000,
         description="Absolute path or URL (s3://, gs://) that will contain the job's folder, 1 to 1000 characters; null: the server's."
         " Without passwords, keys or signatures.",
-    )  # fmt: skip
+    )
     every_steps: Annotated[int, Field(ge=1, le=10**9)] | Literal["auto"] | None = Field(
         default=100,
         description='Steps between two checkpoints, 1 to 10^9, or "auto": as `every_seconds: auto`; null: not by steps. '
@@ -173,25 +191,28 @@ class Checkpoint(Section):
         if value is None:
             return None
         if not re.match(r"/|(file|local):///|(?!file:|local:)[a-z][a-z0-9+.-]*://.", value):
-            raise refuse("must be an absolute path or a URL such as s3://bucket/folder; nodes have no common working directory")
+            raise make_spec_error("must be an absolute path or a URL such as s3://bucket/folder; nodes have no common working directory")
         if has_url_secret(value) and info.context != STORED:
-            raise refuse(NO_PASSWORD)
+            raise make_spec_error(NO_PASSWORD)
         return value
 
 
-class Resume(Section):
+class Resume(SpecSection):
     """How a script continues from its own checkpoints."""
 
     when: str = Field(
-        min_length=1, max_length=1000,
+        min_length=1,
+        max_length=1000,
         description="The files or folders that your script saves, such as `out/epoch_*`; 1 to 1000 characters, with `*`, `?`, `[]` and"
         " `**`. The path is inside the working directory, absolute, or begins with `$KEEPSTEP_CHECKPOINT_DIR/`.",
-    )  # fmt: skip
+    )
     args: tuple[Argument, ...] = Field(
-        default=(), strict=False, max_length=20,
+        default=(),
+        strict=False,
+        max_length=20,
         description="Added to `command` if such a checkpoint exists: at most 20 strings of up to 200 characters. `{newest}` stands for"
         " the path of the newest whole one.",
-    )  # fmt: skip
+    )
 
     _when_is_visible = field_validator("when", mode="before")(refuse_invisible)
 
@@ -201,13 +222,15 @@ class Resume(Section):
         pattern = value.removeprefix(SAVED_PREFIX)
         path = PurePosixPath(pattern)
         if any("**" in part and part != "**" for part in path.parts):
-            raise refuse("can have ** only between slashes, as in logs/**/last.ckpt; use * inside a name")
+            raise make_spec_error("can have ** only between slashes, as in logs/**/last.ckpt; use * inside a name")
         if path.name in ("", "**") or ".." in path.parts or re.search(r"^~|\$|://", pattern):
-            raise refuse("must name files or folders, such as out/epoch_*; it cannot be a URL, end in **, or contain ~, .. or variables")
+            raise make_spec_error(
+                "must name files or folders, such as out/epoch_*; it cannot be a URL, end in **, or contain ~, .. or variables"
+            )
         return value
 
 
-class Restart(Section):
+class Restart(SpecSection):
     """Restart budgets within a sliding window, counted over all attempts, and how a script resumes by itself."""
 
     max_user_errors: Annotated[int, Field(ge=0, le=1000)] | Literal["auto"] = Field(
@@ -216,10 +239,12 @@ class Restart(Section):
         " last error, and can resume.",
     )
     max_infrastructure: int = Field(
-        default=20, ge=0, le=10000,
+        default=20,
+        ge=0,
+        le=10000,
         description="Restarts without a new step after signals, lost nodes and similar failures, 0 to 10000. After that, the job frees its"
         " nodes, and pauses before each try.",
-    )  # fmt: skip
+    )
     stop_on_nan: bool = Field(
         default=False, description="True: a metric that is NaN or infinite in 3 reports in a row counts like NaN weights."
     )
@@ -234,10 +259,12 @@ class Restart(Section):
         default="none", description="The least protection with which the job may train: none, own_checkpoints or snapshots."
     )
     keep_gb: float = Field(
-        default=10, ge=0, le=100000,
+        default=10,
+        ge=0,
+        le=100000,
         description="GiB for copies of the files that restarts overwrite, 0 to 100000. Also the largest checkpoint of `resume` of which"
         " KeepStep keeps a backup.",
-    )  # fmt: skip
+    )
     verification: Literal["warn", "pause", "skip"] = Field(
         default="warn",
         description="What happens if a step that is repeated after a restart has another result. warn: train on. pause: suspend the job."
@@ -249,16 +276,18 @@ class Restart(Section):
         return self.window_hours * HOUR
 
 
-class Timeouts(Section):
+class Timeouts(SpecSection):
     prepare_s: float = Field(
         default=3600, gt=0, le=604800, description="Seconds that a node may take to prepare the job's `runtime`; above 0, up to 604800."
     )
     start_s: float = Field(
-        default=600, gt=0, le=86400,
+        default=600,
+        gt=0,
+        le=86400,
         description="Seconds of silence allowed before the first step and in announced phases, and for nodes to get ready; above 0, up to"
         " 86400. In the phases `eval`, `compile` and `save`, the longer of this and `hang_s` counts. With `hang_s: auto`, it counts from"
         " the last sign of progress.",
-    )  # fmt: skip
+    )
     hang_s: Annotated[AnyNumber, Field(gt=0, le=604800)] | Literal["auto"] = Field(
         default="auto",
         description="Seconds without a step after which KeepStep restarts all ranks even if one may still be working, above 0, up to"
@@ -271,10 +300,12 @@ class Timeouts(Section):
         ' 604800, or "auto": 8, or three times the usual step.',
     )
     silence_s: float | None = Field(
-        default=None, gt=0, le=604800,
+        default=None,
+        gt=0,
+        le=604800,
         description="For scripts that report no steps: after this many seconds without output or CPU use by any rank, the job counts as"
         " hanging; above 0, up to 604800; null: never. It does not find ranks that wait busily in a GPU collective.",
-    )  # fmt: skip
+    )
     network_s: Annotated[AnyNumber, Field(ge=1, le=3600)] | Literal["auto"] = Field(
         default="auto",
         description='Seconds that a node may be cut off from a neighbor before it ends its ranks, 1 to 3600, or "auto": 2.5 if the script'
@@ -284,41 +315,49 @@ class Timeouts(Section):
         default=10, ge=0, le=604800, description="Seconds to wait for a free node before a job with `min_nodes` shrinks, 0 to 604800."
     )
     replace_s: float = Field(
-        default=900, ge=1, le=604800,
+        default=900,
+        ge=1,
+        le=604800,
         description="Seconds that the other nodes wait for a lost node's replacement, 1 to 604800. Then they save the job's state"
         " if they can. The job frees them, waits in the queue, and continues from its newest checkpoint.",
-    )  # fmt: skip
+    )
     grace_s: Annotated[AnyNumber, Field(ge=0, le=3600)] | Literal["auto"] = Field(
         default="auto",
         description='Seconds between SIGTERM and SIGKILL on cancel, suspend and drain, 0 to 3600, or "auto": four steps plus 20, and at'
         " least 30.",
     )
     run_hours: float | None = Field(
-        default=None, gt=0, le=87600,
+        default=None,
+        gt=0,
+        le=87600,
         description="Longest run in hours, above 0, up to 87600; null: no limit. It counts from the first time RUNNING, without suspended"
         " or preempted time. Then the job fails as `RunTimeout`.",
-    )  # fmt: skip
+    )
 
     @property
     def run_s(self) -> float | None:
         return None if self.run_hours is None else self.run_hours * HOUR
 
 
-class Success(Section):
+class Success(SpecSection):
     """Conditions for success, besides exit code 0 of every rank."""
 
     steps: int | None = Field(
-        default=None, ge=1, le=10**12,
+        default=None,
+        ge=1,
+        le=10**12,
         description="Step that every rank must have finished, 1 to 10^12; null: any. An earlier exit with code 0 is the error"
         " `Incomplete`.",
-    )  # fmt: skip
+    )
     files: Hidden[tuple[Annotated[str, StringConstraints(pattern=r"^[^\x00]+$", max_length=1000)], ...]] = Field(
-        default=(), strict=False, max_length=100,
+        default=(),
+        strict=False,
+        max_length=100,
         description="At most 100 paths that must exist on some node at the end; relative ones start at the working directory.",
-    )  # fmt: skip
+    )
 
 
-class Trial(Section):
+class Trial(SpecSection):
     """A short run, to compare variants of a job. The script must call ``run.step``."""
 
     steps: int = Field(ge=1, le=10**9, description="The script exits with code 0 after this many steps, 1 to 10^9.")
@@ -326,25 +365,32 @@ class Trial(Section):
     fp32: bool = Field(default=False, description="True: turn off autocast and Keras's mixed policies, and set `run.force_fp32`.")
     fingerprints: bool = Field(default=False, description="True: each rank logs fingerprints of its state and metrics after every step.")
     pauses: tuple[Annotated[int, Field(ge=1, le=10**9)], ...] = Field(
-        default=(), strict=False, max_length=10,
+        default=(),
+        strict=False,
+        max_length=10,
         description="For each of at most 10 generations, the number of the trial's steps after which its ranks wait to be killed or"
         " suspended; 1 to 10^9.",
-    )  # fmt: skip
+    )
 
 
-class StartFrom(Section):
+class StartFrom(SpecSection):
     """A checkpoint to start from: that of another job, or one at a path."""
 
     path: str | None = Field(
-        default=None, min_length=1, max_length=1000,
+        default=None,
+        min_length=1,
+        max_length=1000,
         description="A downloaded checkpoint instead of `job`: a .tar file or a folder, 1 to 1000 characters. A relative path is inside"
         " `working_dir`. The server and all nodes must be able to read an absolute path or a URL (s3://, gs://).",
-    )  # fmt: skip
+    )
     job: str | None = Field(
-        default=None, min_length=1, max_length=200, validate_default=True,
+        default=None,
+        min_length=1,
+        max_length=200,
+        validate_default=True,
         description="Id of the job, or its name, 1 to 200 characters; a name means the newest job of that name in this project."
         " Required without `path`.",
-    )  # fmt: skip
+    )
     step: Annotated[int | None, Field(ge=1, lt=2**53), OrLatest] = Field(
         default=None, description="Step of the checkpoint of `job`, from 1 on; `latest` or null: the newest one that is not damaged."
     )
@@ -357,18 +403,18 @@ class StartFrom(Section):
         if value is None or info.context == STORED:
             return value
         if has_url_secret(value):
-            raise refuse(NO_PASSWORD)
+            raise make_spec_error(NO_PASSWORD)
         if value.startswith("~") or ".." in value.split("/") or re.match(r"(file|local):(?!///)", value):
-            raise refuse("must be a path inside working_dir, an absolute path or a URL, without ~ and ..")
+            raise make_spec_error("must be a path inside working_dir, an absolute path or a URL, without ~ and ..")
         return value
 
     @field_validator("job", "step")
     @classmethod
     def _job_or_path(cls, value: str | int | None, info: ValidationInfo) -> str | int | None:
         if value is not None and info.data.get("path") is not None:
-            raise refuse("cannot be combined with `path`, which names one checkpoint; remove one of them")
+            raise make_spec_error("cannot be combined with `path`, which names one checkpoint; remove one of them")
         if value is None and info.field_name == "job" and info.data.get("path", "invalid") is None:
-            raise refuse("is required without `path`; give the id or name of a job, or the path of a checkpoint")
+            raise make_spec_error("is required without `path`; give the id or name of a job, or the path of a checkpoint")
         return value
 
     @property

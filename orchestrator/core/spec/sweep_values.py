@@ -11,9 +11,9 @@ from collections.abc import Callable
 from functools import lru_cache
 from random import Random
 
-from keepstep.command.command_line import SHELL, words
+from keepstep.command.command_line import SHELL, split_command
 from keepstep.common.validation.env_expansion import escape_dollars
-from orchestrator.core.spec.experiments import Parameter, Sweep, choices
+from orchestrator.core.spec.experiments import Sweep, SweepParameter, list_choices
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.value_types import MAX_TEXT_BYTES
 
@@ -21,21 +21,21 @@ _REFERENCE = re.compile(r"\$(?:([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})")
 _PLAIN = re.compile(r"[\w.,:/@%+-]+")  # means the same to a shell, quoted or not
 
 
-def values(sweep: Sweep, number: int) -> dict[str, str]:
+def member_values(sweep: Sweep, number: int) -> dict[str, str]:
     """Return the variables of a member. In a grid, the last parameter changes fastest."""
     if (combinations := sweep.combinations) is None:
         return {name: _draw(parameter, Random(f"{sweep.seed} {name} {number}").random()) for name, parameter in sweep.parameters.items()}
     place = number if sweep.size == combinations else _sample(sweep.seed, combinations, sweep.size)[number]
     chosen = {}
     for name, parameter in reversed(sweep.parameters.items()):
-        options = choices(parameter) or ()
+        options = list_choices(parameter) or ()
         place, index = divmod(place, len(options))
         chosen[name] = str(options[index])
     return dict(reversed(chosen.items()))
 
 
-def _draw(parameter: Parameter, dice: float) -> str:
-    if options := choices(parameter):
+def _draw(parameter: SweepParameter, dice: float) -> str:
+    if options := list_choices(parameter):
         return str(options[int(dice * len(options))])
     assert isinstance(parameter, dict)
     ((kind, (low, high)),) = parameter.items()
@@ -55,7 +55,7 @@ def _sample(seed: int, combinations: int, count: int) -> list[int]:
 
 def member_spec(spec: JobSpec, number: int) -> JobSpec:
     assert spec.sweep is not None
-    return with_values(spec, member_name(spec, str(number)), values(spec.sweep, number))
+    return with_values(spec, member_name(spec, str(number)), member_values(spec.sweep, number))
 
 
 def with_values(spec: JobSpec, name: str, own: dict[str, str]) -> JobSpec:
@@ -74,7 +74,7 @@ def _length(value: str) -> int:
     return len(value.strip() and value.encode())
 
 
-def extremes(sweep: Sweep, key: Callable[[str], int] = _length) -> list[dict[str, str]]:
+def find_extreme_values(sweep: Sweep, key: Callable[[str], int] = _length) -> list[dict[str, str]]:
     """Return each parameter's least and greatest value by ``key``. The default shows whether a command gets empty or too long."""
     numbers = ("0", str(-1e15))
     lists = {name: each if isinstance(each, tuple) else numbers for name, each in sweep.parameters.items()}
@@ -113,7 +113,7 @@ def _command(command: tuple[str, ...], own: dict[str, str]) -> tuple[str, ...]:
     if command[:-1] != SHELL:
         return tuple(fill(word, is_script=before == "-c") for before, word in zip(("", *command), command, strict=False))
     try:
-        plain = tuple(words(fill(command[-1], is_script=True)))
+        plain = tuple(split_command(fill(command[-1], is_script=True)))
     except ValueError:
         return command
     return command if plain[:-1] == SHELL or re.search(r"'|\\\$", command[-1]) else plain  # those can keep a shell from expanding

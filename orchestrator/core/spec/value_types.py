@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, StringConstraints, ValidationInfo
 from pydantic_core import PydanticCustomError
 
-from keepstep.command.command_line import words
+from keepstep.command.command_line import split_command
 from keepstep.common.validation.invisible_characters import is_hidden
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.frameworks.site.sitecustomize import CALLBACKS_VARIABLE
@@ -21,10 +21,21 @@ SUBMITTED, STORED = {"submitted": True}, {"stored": True}
 MAX_TEXT_BYTES = 128 * 1024  # of a command or an environment: Linux's limit for one argument
 NO_VALUE = "has no value; give one, or use `keepstep submit`, which takes it from your environment"
 
-RESERVED_ENV = frozenset({
-    "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_NAME",
-    "ROLE_WORLD_SIZE", *(name for row in FRAMEWORKS.values() for name in row.reserved),
-})  # fmt: skip
+RESERVED_ENV = frozenset(
+    {
+        "RANK",
+        "WORLD_SIZE",
+        "LOCAL_RANK",
+        "LOCAL_WORLD_SIZE",
+        "NODE_RANK",
+        "GROUP_RANK",
+        "GROUP_WORLD_SIZE",
+        "ROLE_RANK",
+        "ROLE_NAME",
+        "ROLE_WORLD_SIZE",
+        *(name for row in FRAMEWORKS.values() for name in row.reserved),
+    }
+)
 RESERVED_ENV_PREFIXES = ("KEEPSTEP_", "MASTER_", "TORCHELASTIC_", "RAY_")
 SETTABLE_ENV = (BACKGROUND_VARIABLE, ARRAY_VARIABLE, OPTIONAL_PATCHES_VARIABLE, CALLBACKS_VARIABLE)
 
@@ -33,7 +44,7 @@ AnyNumber = Annotated[float, Field(allow_inf_nan=False)]
 OrLatest = BeforeValidator(lambda step: None if step == "latest" else step, json_schema_input_type=int | Literal["latest"] | None)
 
 
-def refuse(message: str, field: str | None = None) -> PydanticCustomError:
+def make_spec_error(message: str, field: str | None = None) -> PydanticCustomError:
     """Return an error for a KeepStep rule. ``field``: dotted name of the bad field, if it is not the one being validated."""
     return PydanticCustomError("keepstep", "{text}", {"text": message, "field": field})
 
@@ -41,7 +52,7 @@ def refuse(message: str, field: str | None = None) -> PydanticCustomError:
 def refuse_invisible(value: object, info: ValidationInfo) -> object:
     hidden = next(filter(is_hidden, value), None) if isinstance(value, str) else None
     if hidden is not None and info.context != STORED:
-        raise refuse(f"contains the invisible character U+{ord(hidden):04X}; remove it")
+        raise make_spec_error(f"contains the invisible character U+{ord(hidden):04X}; remove it")
     return value
 
 
@@ -50,14 +61,14 @@ LabelName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9]([A-Za-z0-9._
 LabelValue = Annotated[str, StringConstraints(pattern=r"^[^\x00-\x1f\x7f]*$", max_length=200), Visible]
 
 
-def _not_reserved(name: str) -> str:
+def _refuse_reserved(name: str) -> str:
     if name in RESERVED_ENV or (name.startswith(RESERVED_ENV_PREFIXES) and name not in SETTABLE_ENV):
-        raise refuse("is set by KeepStep for each rank; remove it")
+        raise make_spec_error("is set by KeepStep for each rank; remove it")
     return name
 
 
 ENV_NAME, LONGEST_NAME = re.compile(r"^[A-Za-z_][A-Za-z0-9_]*$"), 256
-EnvName = Annotated[str, StringConstraints(pattern=ENV_NAME.pattern, max_length=LONGEST_NAME), AfterValidator(_not_reserved), Visible]
+EnvName = Annotated[str, StringConstraints(pattern=ENV_NAME.pattern, max_length=LONGEST_NAME), AfterValidator(_refuse_reserved), Visible]
 
 
 def is_env_name(text: str) -> bool:
@@ -69,13 +80,13 @@ def _number_as_text(value: object) -> object:
     return repr(value) if type(value) in (int, float) else value
 
 
-def _given(value: object) -> object:
+def _require_value(value: object) -> object:
     if value is None:
-        raise refuse(NO_VALUE)
+        raise make_spec_error(NO_VALUE)
     return _number_as_text(value)
 
 
-EnvValue = Annotated[str, BeforeValidator(_given, json_schema_input_type=str | float)]
+EnvValue = Annotated[str, BeforeValidator(_require_value, json_schema_input_type=str | float)]
 
 
 Argument = Annotated[
@@ -85,31 +96,37 @@ Argument = Annotated[
 
 def _split(value: object) -> object:
     if isinstance(value, str) and len(value) > MAX_TEXT_BYTES:  # splitting a long word takes quadratic time
-        raise refuse(f"has {len(value)} characters; at most {MAX_TEXT_BYTES} bytes are possible, put long text into a file")
+        raise make_spec_error(f"has {len(value)} characters; at most {MAX_TEXT_BYTES} bytes are possible, put long text into a file")
     try:
-        return words(value) if isinstance(value, str) else list(map(_number_as_text, value)) if isinstance(value, list | tuple) else value
+        return (
+            split_command(value)
+            if isinstance(value, str)
+            else list(map(_number_as_text, value))
+            if isinstance(value, list | tuple)
+            else value
+        )
     except ValueError as error:
-        raise refuse(str(error)) from None
+        raise make_spec_error(str(error)) from None
 
 
-_Written = Annotated[list[str | float], Field(min_length=1, max_length=1000)] | Annotated[str, Field(min_length=1)]
+_CommandInput = Annotated[list[str | float], Field(min_length=1, max_length=1000)] | Annotated[str, Field(min_length=1)]
 Command = Annotated[
-    tuple[str, ...], Field(strict=False, min_length=1, max_length=1000), BeforeValidator(_split, json_schema_input_type=_Written)
+    tuple[str, ...], Field(strict=False, min_length=1, max_length=1000), BeforeValidator(_split, json_schema_input_type=_CommandInput)
 ]
 
 
 def _secret_can_be_set(value: SecretStr | None, info: ValidationInfo) -> SecretStr | None:
     if value is None:
         if info.context == SUBMITTED:
-            raise refuse(NO_VALUE)
+            raise make_spec_error(NO_VALUE)
         return None
     text = value.get_secret_value()
     if not text:
-        raise refuse("must not be empty; give it a value, or leave it out")
+        raise make_spec_error("must not be empty; give it a value, or leave it out")
     if "\0" in text:
-        raise refuse("must not contain NUL (\\u0000)")
+        raise make_spec_error("must not contain NUL (\\u0000)")
     if any("\ud800" <= c <= "\udfff" for c in text):
-        raise refuse("must be text in UTF-8")
+        raise make_spec_error("must be text in UTF-8")
     return value
 
 

@@ -13,7 +13,7 @@ from keepstep.command.translation import rank_command
 from keepstep.common.validation.file_paths import is_plain_path
 from orchestrator.core.insights.missing_files import REMEDY, find_ignore_rule
 from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.core.spec.sweep_values import extremes, with_values
+from orchestrator.core.spec.sweep_values import find_extreme_values, with_values
 
 MAX_CANDIDATES = 1000  # comparing names is slow, and a bundle may have 50,000 long ones
 MAX_COMPARED = 40  # characters of a name
@@ -30,7 +30,7 @@ class MissingScript:
 
 def find_script(spec: JobSpec) -> str | None:
     """Return the path in the job's code that a rank runs, as in `python train.py` or `./run.sh`. None if only the node can tell."""
-    member = with_values(spec, spec.name, extremes(spec.sweep)[0]) if spec.sweep else spec
+    member = with_values(spec, spec.name, find_extreme_values(spec.sweep)[0]) if spec.sweep else spec
     command = rank_command(spec.framework, member.command)
     program = find_python_program(command)
     if program is not None and program.kind == "script":

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from keepstep.client.transfer.upload_manifest import SCHEME
-from orchestrator.core.experiments.studies.compare import rivals
+from orchestrator.core.experiments.studies.compare import build_compared_specs
 from orchestrator.core.spec.inputs import JobOutput
 from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.messages import Origin
@@ -44,16 +44,16 @@ class DependentJob:
     kind: ReferenceKind
 
 
-def with_rivals(spec: JobSpec) -> Iterable[JobSpec]:
+def with_compared_specs(spec: JobSpec) -> Iterable[JobSpec]:
     """Return the spec, and those that its study compares it with."""
-    return rivals(spec, spec.study).values() if spec.study else (spec,)
+    return build_compared_specs(spec, spec.study).values() if spec.study else (spec,)
 
 
 def list_named_references(spec: JobSpec, origin: Origin | None) -> Iterator[DataReference]:
     """Yield the references to data that a job names by id."""
     if origin is not None and origin.job_id:
         yield DataReference(ReferenceKind.START_FROM, origin.job_id, posixpath.basename(origin.url))
-    for each in with_rivals(spec):
+    for each in with_compared_specs(spec):
         if each.bundle is not None:
             yield DataReference(ReferenceKind.BUNDLE, each.bundle)
         for source in each.inputs.values():
@@ -67,7 +67,7 @@ def list_paths(spec: JobSpec, origin: Origin | None) -> Iterator[tuple[Reference
     """Yield the paths and URLs that a job needs. Only storage knows whose data they lead to."""
     if origin is not None and not origin.job_id:
         yield ReferenceKind.START_FROM, origin.url
-    for each in with_rivals(spec):
+    for each in with_compared_specs(spec):
         if each.checkpoint.storage is not None:
             yield ReferenceKind.STORAGE, each.checkpoint.storage
         for source in each.inputs.values():

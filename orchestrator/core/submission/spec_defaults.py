@@ -20,19 +20,19 @@ from pydantic import ValidationError
 from keepstep.command.command_line import SHELL, find_python_program, is_python
 from keepstep.command.translation import BadCommand, find_tool, is_launcher, parse_launch, rank_command
 from keepstep.common.validation.invisible_characters import is_hidden
-from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
+from keepstep.frameworks.registry import FRAMEWORKS, find_strategy
 from orchestrator.core.model.entities import Node, NodeState
-from orchestrator.core.model.resources import need_per_node
-from orchestrator.core.spec.errors import FieldError, InvalidSpec, problems
+from orchestrator.core.model.resources import node_requirements
+from orchestrator.core.spec.errors import FieldError, InvalidSpecError, list_field_errors
 from orchestrator.core.spec.job_spec import JOB_ID, JobSpec
 from orchestrator.core.spec.sections import DEFAULT_CPUS, DEFAULT_MEMORY_GB, FOLLOW_GPUS, MAX_CPUS, Resources
-from orchestrator.core.spec.sweep_values import extremes, needs_shell, with_values
+from orchestrator.core.spec.sweep_values import find_extreme_values, needs_shell, with_values
 
 RESERVE = 0.1  # of a node's cores and memory stays free for jobs without GPUs, and at least the default size of one
 _ASSIGNMENT = re.compile(r"\w+=")
 
 
-def open_fields(spec: JobSpec) -> tuple[str, ...]:
+def list_unset_fields(spec: JobSpec) -> tuple[str, ...]:
     """Return the dotted names of the fields that ``apply_defaults`` chooses."""
     names = [] if spec.name else ["name"]
     if spec.needs_strategy:
@@ -55,7 +55,9 @@ def apply_defaults(spec: JobSpec, nodes: Sequence[Node]) -> JobSpec:
     try:
         resources = Resources.model_validate(defaults | spec.resources.model_dump(exclude_unset=True))
     except ValidationError as error:
-        raise InvalidSpec(*(FieldError(f"resources.{each.field}", each.message) for each in problems(error, Resources))) from error
+        raise InvalidSpecError(
+            *(FieldError(f"resources.{each.field}", each.message) for each in list_field_errors(error, Resources))
+        ) from error
     return spec.model_copy(update={"resources": resources})
 
 
@@ -80,11 +82,11 @@ def _pick_member_command(spec: JobSpec) -> tuple[str, ...]:
     """Return the job's command. For a sweep, prefer a member that needs no shell, because a shell hides the program. Raises InvalidSpec."""
     if spec.sweep is None:
         return spec.command
-    plainest, other = (with_values(spec, spec.name, values).command for values in extremes(spec.sweep, needs_shell))
+    plainest, other = (with_values(spec, spec.name, values).command for values in find_extreme_values(spec.sweep, needs_shell))
     if other[:-1] == SHELL and plainest[:-1] != SHELL and find_tool(plainest):
         # Inside a shell, each rank would run the launcher, and so start all ranks again.
         problem = "starts a launcher, and only some of the sweep's values need a shell, such as those that are empty or have spaces"
-        raise InvalidSpec(FieldError("command", f"{problem}. Run the script with `python` instead: KeepStep starts its ranks"))
+        raise InvalidSpecError(FieldError("command", f"{problem}. Run the script with `python` instead: KeepStep starts its ranks"))
     return plainest
 
 
@@ -115,10 +117,10 @@ def _count_ranks(spec: JobSpec, command: Sequence[str]) -> int:
         launch = parse_launch(spec.framework, command)
         asked = launch.per_node(spec.resources.nodes, gpus) if launch else None
     except BadCommand as error:
-        raise InvalidSpec(FieldError("command", str(error)[:500])) from None
+        raise InvalidSpecError(FieldError("command", str(error)[:500])) from None
     if asked is not None:
         return asked
-    if strategy_of(spec.framework, spec.strategy).rank_per_gpu and (launch or _is_python_rank(command)):
+    if find_strategy(spec.framework, spec.strategy).rank_per_gpu and (launch or _is_python_rank(command)):
         return max(1, gpus)
     return 1
 
@@ -135,7 +137,7 @@ def _share_of_node(resources: Resources, nodes: Sequence[Node]) -> tuple[float, 
     gpus = resources.gpus_per_node
     if not gpus:
         return DEFAULT_CPUS, DEFAULT_MEMORY_GB
-    selector = need_per_node(resources).selector
+    selector = node_requirements(resources).selector
     suitable = [node for node in nodes if node.gpus >= gpus and node.cpus > 0 and selector.accepts(node.labels)]
     # Nodes that have left show what an autoscaler will bring back.
     suitable = [node for node in suitable if node.state is NodeState.READY] or suitable

@@ -12,18 +12,18 @@ from keepstep.client.transfer.upload_manifest import SCHEME
 from orchestrator.adapters.db.repositories.projects import SqlProjects
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.errors import Forbidden
-from orchestrator.principal import OnBehalf
+from orchestrator.errors import ForbiddenError
+from orchestrator.principal import ScopedService
 
 SENDER = "sender:"
 
 
-def uploads_of(spec: JobSpec) -> dict[str, str]:
+def list_upload_ids(spec: JobSpec) -> dict[str, str]:
     """Return the ids of the uploads among a job's inputs, by the name of the input."""
     return {name: url.removeprefix(SCHEME) for name, url in spec.inputs.items() if isinstance(url, str) and url.startswith(SCHEME)}
 
 
-class Ownership(OnBehalf):
+class OwnershipService(ScopedService):
     """An item is the sha256 of a bundle or the id of an upload. Every method can raise Unavailable."""
 
     def __init__(self, store: SqlProjects) -> None:
@@ -55,7 +55,7 @@ class Ownership(OnBehalf):
         return None if self.may_use(upload_id) else self.principal.user
 
     def used_by(self, spec: JobSpec, project: str) -> None:
-        self._store.add_owner(filter(None, (spec.bundle, *uploads_of(spec).values())), f"project:{project}")
+        self._store.add_owner(filter(None, (spec.bundle, *list_upload_ids(spec).values())), f"project:{project}")
 
     def may_use(self, item: str) -> bool:
         own = self._identities(Permission.RUN)
@@ -75,7 +75,7 @@ class Ownership(OnBehalf):
         if is_complete:
             others = {owner for owner in others if not owner.startswith(SENDER)}
         if others or (is_complete and not self.may_use(item)):
-            raise Forbidden(f"{item} also belongs to other users or projects, so only an admin may delete it")
+            raise ForbiddenError(f"{item} also belongs to other users or projects, so only an admin may delete it")
 
     def forget(self, item: str) -> None:
         self._store.forget([item])

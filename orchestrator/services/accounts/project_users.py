@@ -14,7 +14,7 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.access import open_passages, share_by_name
 from orchestrator.core.access.isolation import shared_projects
 from orchestrator.core.access.permissions import FIRST_ADMIN, UserRole
-from orchestrator.core.lifecycle.group_spec import Roots, storage_url
+from orchestrator.core.lifecycle.group_spec import StorageLayout, storage_url
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.states import JobState
@@ -29,7 +29,7 @@ class ProjectUsers:
 
     Every method can raise Unavailable."""
 
-    def __init__(self, store: SqlStore, roots: Roots, uids: range, isolate_admins: bool = False) -> None:
+    def __init__(self, store: SqlStore, roots: StorageLayout, uids: range, isolate_admins: bool = False) -> None:
         self._store = store
         self._roots = roots
         self._uids = uids

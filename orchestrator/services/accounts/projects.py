@@ -13,13 +13,13 @@ from keepstep.reasons import EventReason
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.access import inspect_isolation, open_passages
 from orchestrator.core.access.isolation import isolation_gaps
-from orchestrator.core.access.permissions import AuditEntry, User
-from orchestrator.core.lifecycle.group_spec import Roots
+from orchestrator.core.access.permissions import AuditRecord, UserRecord
+from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.model.cost_limits import CostLimit
 from orchestrator.core.model.projects import DEFAULT_PROJECT, Project
 from orchestrator.core.model.states import JobState
-from orchestrator.errors import NotFound, Refused
-from orchestrator.principal import OnBehalf
+from orchestrator.errors import NotFoundError, RefusedError
+from orchestrator.principal import ScopedService
 from orchestrator.services.accounts.project_users import ProjectUsers
 
 
@@ -44,10 +44,10 @@ class ProjectView:
         return sum(self.jobs[state] for state in (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING, JobState.CANCELLING))
 
 
-class Projects(OnBehalf):
+class ProjectService(ScopedService):
     """Everyone may read these figures, because they explain why jobs wait. Every method can raise Unavailable."""
 
-    def __init__(self, store: SqlStore, wake: threading.Event, roots: Roots, unix_users: ProjectUsers) -> None:
+    def __init__(self, store: SqlStore, wake: threading.Event, roots: StorageLayout, unix_users: ProjectUsers) -> None:
         self._store, self._wake, self._unix_users = store, wake, unix_users
         self._storage = roots.jobs.rpartition("/")[0]
 
@@ -64,10 +64,10 @@ class Projects(OnBehalf):
         """Raises NotFound ``project_not_found``."""
         view = next((view for view in self.all() if view.project.name == name), None)
         if view is None:
-            raise NotFound("project_not_found", f"there is no project {name!r}; `keepstep project list` lists them")
+            raise NotFoundError("project_not_found", f"there is no project {name!r}; `keepstep project list` lists them")
         return view
 
-    def overbooked(self) -> str:
+    def describe_overbooking(self) -> str:
         """Return a warning if the quotas promise more GPUs than the nodes have; empty otherwise."""
         have = sum(worker.gpus for record in self._store.nodes.records().values() if record.takes_jobs for worker in record.workers)
         promised = sum(sum(project.quota.values()) for project in self._store.projects.all().values())
@@ -82,7 +82,7 @@ class Projects(OnBehalf):
         project = replace(self._store.projects.all().get(name) or Project(name), **changes)
         if project.limit is not None and project.limit < sum(project.quota.values()):
             text = f"{project.limit} is below the quota of {project.quota_in_words()}; raise the limit or lower the quota"
-            raise Refused("limit_below_quota", text, "limit")
+            raise RefusedError("limit_below_quota", text, "limit")
         if changes.get("unix_user"):
             self._prepare_for(project)
         self._store.projects.save(project, changes)
@@ -92,13 +92,13 @@ class Projects(OnBehalf):
 
     def _prepare_for(self, project: Project) -> None:
         if project.unix_user == "root":
-            raise Refused("cannot_isolate", "root can read everything; choose a user without privileges", "unix_user")
+            raise RefusedError("cannot_isolate", "root can read everything; choose a user without privileges", "unix_user")
         try:
             open_passages(self._storage)
         except OSError as error:
-            raise Refused("cannot_isolate", str(error), "unix_user") from error
+            raise RefusedError("cannot_isolate", str(error), "unix_user") from error
 
-    def isolate_member(self, user: User) -> str:
+    def isolate_member(self, user: UserRecord) -> str:
         """Give the projects of a new or changed user their uids. Return a warning about this user's jobs, or an empty text."""
         self._unix_users.assign_uids()
         projects = list(self._store.projects.all().values())
@@ -118,13 +118,13 @@ class Projects(OnBehalf):
         self.principal.audit(project=name)
         members = [user.name for user in self._store.people.users() if name in user.projects]
         if name == DEFAULT_PROJECT:
-            raise Refused("project_in_use", f"the project {name} always exists")
+            raise RefusedError("project_in_use", f"the project {name} always exists")
         if view.jobs or members:
             what = "jobs; delete them" if view.jobs else f"the members {', '.join(members[:10])}; change their projects"
-            raise Refused("project_in_use", f"project {name} still has {what} first")
+            raise RefusedError("project_in_use", f"project {name} still has {what} first")
         self._store.projects.remove(name)
         self._wake.set()
 
-    def preemptions(self, limit: int, after: str | None) -> tuple[list[AuditEntry], str | None]:
+    def preemptions(self, limit: int, after: str | None) -> tuple[list[AuditRecord], str | None]:
         """Return a page of preemptions, newest first, and the next cursor. Raises BadCursor."""
         return self._store.audit.page({"action": str(EventReason.PREEMPTING)}, None, limit, after)

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from orchestrator.adapters.db.repositories.user_usage import SqlStoredBytes
 from orchestrator.core.access.user_limits import UserLimits
-from orchestrator.errors import Refused
+from orchestrator.errors import RefusedError
 from orchestrator.principal import Principal
 
 
@@ -22,7 +22,7 @@ class StorageQuota:
         self._user = principal.user
         self._is_limited = not principal.is_admin
 
-    def require_room(self, item: str, size: int) -> None:
+    def require_capacity(self, item: str, size: int) -> None:
         """Raise Refused ``storage_limit`` unless an item may grow to ``size``."""
         if self._is_limited:
             self._require_growth(size - self._store.of_item(self._user, item))
@@ -35,15 +35,15 @@ class StorageQuota:
 
     @contextmanager
     def storing(self, item: str, size: int) -> Iterator[None]:
-        """Count a whole item that the block stores. Raises like ``require_room``."""
-        self.require_room(item, size)
+        """Count a whole item that the block stores. Raises like ``require_capacity``."""
+        self.require_capacity(item, size)
         yield
         if self._is_limited:
             self._store.set(self._user, item, size)
 
     @contextmanager
     def adding(self, item: str, size: int) -> Iterator[None]:
-        """Count a part that the block adds to an item. Raises like ``require_room``."""
+        """Count a part that the block adds to an item. Raises like ``require_capacity``."""
         if self._is_limited:
             self._require_growth(size)
         yield
@@ -54,4 +54,4 @@ class StorageQuota:
         if growth <= 0:
             return
         if problem := self._limits.explain_full_storage(self._user, self._store.total(self._user) + growth):
-            raise Refused("storage_limit", problem)
+            raise RefusedError("storage_limit", problem)

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from orchestrator.adapters.db.repositories.accounts import SqlPeople
-from orchestrator.core.access.permissions import FIRST_ADMIN, Permission, Token, User, UserRole
+from orchestrator.adapters.db.repositories.accounts import SqlAccounts
+from orchestrator.core.access.permissions import FIRST_ADMIN, Permission, TokenRecord, UserRecord, UserRole
 from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.nodes.records import DAY, KEEPSTEP
-from orchestrator.errors import Forbidden, NotFound, Refused, Unavailable
-from orchestrator.ports import Clock
-from orchestrator.principal import OnBehalf, Principal
+from orchestrator.errors import ForbiddenError, NotFoundError, RefusedError, Unavailable
+from orchestrator.ports import WallClock
+from orchestrator.principal import Principal, ScopedService
 
 SECRET = re.compile(r"ks_[A-Za-z0-9_-]{43}")  # the prefix lets scanners find a leaked token
 USE_S = 60.0  # the last use of a token is this exact, which saves most requests a write
@@ -23,17 +23,17 @@ EXPIRED_S = 30 * DAY  # expired tokens stay listed for this long
 MOST_TOKENS = 100  # of one user
 
 
-class Users(OnBehalf):
+class UserService(ScopedService):
     """Routes have checked that only admins manage users. Every method raises Unavailable if the database does not respond."""
 
-    def __init__(self, store: SqlPeople, clock: Clock) -> None:
+    def __init__(self, store: SqlAccounts, clock: WallClock) -> None:
         self._store, self._clock = store, clock
 
     # signing in
 
     def by_secret(self, secret: str) -> Principal | None:
         """Return the user of a token; None if it is unknown, revoked or expired."""
-        return self._principal(self._store.find_token("sha256", _hashed(secret)))
+        return self._principal(self._store.find_token("sha256", _hash_secret(secret)))
 
     def by_token_id(self, token_id: str) -> Principal | None:
         """Like ``by_secret``, for a session that was started with that token."""
@@ -44,10 +44,10 @@ class Users(OnBehalf):
         if (user := self._store.user(name)) is None:
             return None
         token, secret = self._new_token(name, "single sign-on", self._clock.now() + lifetime_s)
-        self._store.add_token(token, _hashed(secret), token.created_at - EXPIRED_S)
+        self._store.add_token(token, _hash_secret(secret), token.created_at - EXPIRED_S)
         return self._principal((token, user))
 
-    def _principal(self, found: tuple[Token, User] | None) -> Principal | None:
+    def _principal(self, found: tuple[TokenRecord, UserRecord] | None) -> Principal | None:
         now = self._clock.now()
         if found is None or found[0].expires_at <= now:
             return None
@@ -59,21 +59,21 @@ class Users(OnBehalf):
 
     # users
 
-    def all(self) -> list[User]:
+    def all(self) -> list[UserRecord]:
         return self._store.users()
 
-    def add(self, name: str, role: UserRole, projects: Sequence[str], days: float) -> tuple[User, Token, str]:
+    def add(self, name: str, role: UserRole, projects: Sequence[str], days: float) -> tuple[UserRecord, TokenRecord, str]:
         """Add a user, and return them with their first token and its secret. Raises Refused ``user_exists``."""
-        user = User(name, role, tuple(sorted(set(projects))) or (DEFAULT_PROJECT,), self._clock.now())
+        user = UserRecord(name, role, tuple(sorted(set(projects))) or (DEFAULT_PROJECT,), self._clock.now())
         token, secret = self._new_token(name, "first", user.created_at + days * DAY)
         self._audit(user)
         if name in (FIRST_ADMIN, KEEPSTEP):
-            raise Refused("user_exists", f"{name} is reserved; choose another name", "name")
-        if not self._store.add_user(user, token, _hashed(secret)):
-            raise Refused("user_exists", f"user {name} exists already. For another token, run `keepstep token add --user {name}`")
+            raise RefusedError("user_exists", f"{name} is reserved; choose another name", "name")
+        if not self._store.add_user(user, token, _hash_secret(secret)):
+            raise RefusedError("user_exists", f"user {name} exists already. For another token, run `keepstep token add --user {name}`")
         return user, token, secret
 
-    def change(self, name: str, role: UserRole | None, projects: Sequence[str] | None) -> User:
+    def change(self, name: str, role: UserRole | None, projects: Sequence[str] | None) -> UserRecord:
         """Change a user's role, or replace their projects. Raises Forbidden, NotFound ``user_not_found``."""
         known = self._user(name)
         user = replace(known, role=role or known.role, projects=tuple(sorted(set(projects))) if projects else known.projects)
@@ -85,42 +85,42 @@ class Users(OnBehalf):
         ended = self._store.remove_user(self._user(name).name)
         self.principal.audit(detail=f"ended {', '.join(ended) or 'no token'}")
 
-    def _user(self, name: str) -> User:
+    def _user(self, name: str) -> UserRecord:
         if (user := self._store.user(name)) is None:
             own = "the first admin has only the server's own token; add a user" if name == FIRST_ADMIN else ""
-            raise NotFound("user_not_found", own or f"there is no user {name!r}; `keepstep user list` lists them")
+            raise NotFoundError("user_not_found", own or f"there is no user {name!r}; `keepstep user list` lists them")
         return user
 
-    def _audit(self, user: User, ended: Sequence[str] = ()) -> None:
+    def _audit(self, user: UserRecord, ended: Sequence[str] = ()) -> None:
         detail = f"role {user.role}, projects {', '.join(user.projects)}"
         self.principal.audit(target=user.name, detail=f"{detail}; ended {', '.join(ended)}" if ended else detail)
 
     # tokens
 
-    def tokens(self) -> list[Token]:
+    def tokens(self) -> list[TokenRecord]:
         """Return the principal's tokens, or those of all users for an admin."""
         return self._store.tokens(None if self._is_admin else self.principal.user)
 
-    def add_token(self, user: str | None, name: str, days: float) -> tuple[Token, str]:
+    def add_token(self, user: str | None, name: str, days: float) -> tuple[TokenRecord, str]:
         """Return a new token and its secret. Unless an admin asks, it expires no later than the token that asks.
 
         Raises Forbidden, NotFound, Refused ``too_many_tokens``."""
         user, now, own = user or self.principal.user, self._clock.now(), self.principal.token
         if user != self.principal.user and not self._is_admin:
-            raise Forbidden("only an admin may create a token for another user")
+            raise ForbiddenError("only an admin may create a token for another user")
         if sum(token.expires_at > now for token in self._store.tokens(self._user(user).name)) >= MOST_TOKENS:
-            raise Refused("too_many_tokens", f"user {user} has {MOST_TOKENS} tokens, which is the limit; revoke one first")
+            raise RefusedError("too_many_tokens", f"user {user} has {MOST_TOKENS} tokens, which is the limit; revoke one first")
         expires_at = now + days * DAY if self._is_admin or own is None else min(now + days * DAY, own.expires_at)
         token, secret = self._new_token(user, name, expires_at)
         self.principal.audit(target=token.id, detail=f"token {name!r} of user {user}")
-        self._store.add_token(token, _hashed(secret), now - EXPIRED_S, Permission.ADMINISTER if self._is_admin else Permission.VIEW)
+        self._store.add_token(token, _hash_secret(secret), now - EXPIRED_S, Permission.ADMINISTER if self._is_admin else Permission.VIEW)
         return token, secret
 
     def revoke(self, token_id: str) -> None:
         """End a token, with the sessions, login links, tokens and targets that came from it. Raises NotFound ``token_not_found``."""
         found = self._store.find_token("id", token_id)
         if found is None or not (self._is_admin or found[0].user == self.principal.user):
-            raise NotFound("token_not_found", f"there is no token with the id {token_id!r}; `keepstep token list` lists them")
+            raise NotFoundError("token_not_found", f"there is no token with the id {token_id!r}; `keepstep token list` lists them")
         ended = self._store.remove_token(token_id)
         self.principal.audit(detail=", ".join(ended))
 
@@ -128,11 +128,11 @@ class Users(OnBehalf):
     def _is_admin(self) -> bool:
         return self.principal.may(Permission.ADMINISTER)
 
-    def _new_token(self, user: str, name: str, expires_at: float) -> tuple[Token, str]:
-        token = Token(secrets.token_hex(6), user, name, self._clock.now(), expires_at, created_with=self.principal.token_id)
+    def _new_token(self, user: str, name: str, expires_at: float) -> tuple[TokenRecord, str]:
+        token = TokenRecord(secrets.token_hex(6), user, name, self._clock.now(), expires_at, created_with=self.principal.token_id)
         return token, f"ks_{secrets.token_urlsafe(32)}"
 
 
-def _hashed(secret: str) -> str:
+def _hash_secret(secret: str) -> str:
     """A fast hash is enough, because the secret is 256 random bits."""
     return hashlib.sha256(secret.encode()).hexdigest()

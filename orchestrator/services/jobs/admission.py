@@ -11,11 +11,11 @@ from urllib.parse import unquote
 from keepstep.client.transfer.upload_manifest import SCHEME
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.core.access.permissions import ALL_PROJECTS, Permission
-from orchestrator.core.lifecycle.group_spec import roots, storage_url
-from orchestrator.core.model.node_labels import names_gpu
+from orchestrator.core.lifecycle.group_spec import build_storage_layout, storage_url
+from orchestrator.core.model.node_labels import matches_gpu_type
 from orchestrator.core.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
-from orchestrator.core.model.resources import counted
-from orchestrator.core.spec.errors import FieldError, InvalidSpec
+from orchestrator.core.model.resources import format_quantity
+from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.core.spec.job_spec import JOB_ID, JobSpec
 from orchestrator.principal import Principal
 from workers.storage.folders import local_path
@@ -24,7 +24,7 @@ from workers.storage.folders import local_path
 PLAIN_URL = re.compile(r"(s3a?|gc?s|az|abfss?|hf)://(?!.*://)[^?#]*")
 
 
-def admit(spec: JobSpec, projects: Mapping[str, Project], queries: JobQueries, closed: Sequence[str]) -> JobSpec:
+def admit_job(spec: JobSpec, projects: Mapping[str, Project], queries: JobQueries, closed: Sequence[str]) -> JobSpec:
     """Return the spec with its project. ``closed``: the server's own folders, its storage first. Raises InvalidSpec, Forbidden."""
     project = _project(spec.project, projects, queries.principal)
     problems = [*_beyond_quota(spec, project)]
@@ -39,7 +39,7 @@ def admit(spec: JobSpec, projects: Mapping[str, Project], queries: JobQueries, c
             elif field == "checkpoint.storage" and _names_foreign_job(url, project, queries):
                 problems.append(FieldError(field, f"{url} contains a job id that is not of project {project.name}; choose another path"))
     if problems:
-        raise InvalidSpec(*problems)
+        raise InvalidSpecError(*problems)
     return spec.model_copy(update={"project": project.name})
 
 
@@ -47,19 +47,19 @@ def _project(wanted: str | None, projects: Mapping[str, Project], principal: Pri
     own = sorted(principal.projects - {ALL_PROJECTS})
     name = wanted or (own[0] if len(own) == 1 else DEFAULT_PROJECT)
     if wanted is None and not principal.may(Permission.RUN, name):
-        raise InvalidSpec(FieldError("project", f"is required, because you are in several projects: {', '.join(own)}"))
+        raise InvalidSpecError(FieldError("project", f"is required, because you are in several projects: {', '.join(own)}"))
     principal.audit(project=name)
     principal.require(name)
     if name not in projects:
         text = f"there is no project {name}; projects: {', '.join(sorted(projects)[:20])}. An admin adds one with `keepstep project set`"
-        raise InvalidSpec(FieldError("project", text))
+        raise InvalidSpecError(FieldError("project", text))
     return projects[name]
 
 
 def _beyond_quota(spec: JobSpec, project: Project) -> Iterator[FieldError]:
     resources = spec.resources
     gpus = resources.gpus_per_node * (resources.nodes if spec.start_from else resources.min_nodes or resources.nodes)
-    needs = f"the job needs {counted(gpus, 'GPU')}"
+    needs = f"the job needs {format_quantity(gpus, 'GPU')}"
     if project.limit is not None and gpus > project.limit:
         yield FieldError("resources", f"{needs}, but project {project.name} has a limit of {project.limit}; ask for fewer, or ask an admin")
     elif project.quota and spec.preemptible is not True and gpus > _largest_quota(project, resources.gpu_type):
@@ -71,7 +71,7 @@ def _largest_quota(project: Project, types: Sequence[str]) -> int:
     """Return the largest quota that the job may count against. The nodes' real names decide later."""
 
     def may_apply(name: str) -> bool:
-        return name == ANY_TYPE or not types or any(names_gpu(name, wanted) or names_gpu(wanted, name) for wanted in types)
+        return name == ANY_TYPE or not types or any(matches_gpu_type(name, wanted) or matches_gpu_type(wanted, name) for wanted in types)
 
     return max((gpus for name, gpus in project.quota.items() if may_apply(name)), default=0)
 
@@ -88,16 +88,20 @@ def _places(spec: JobSpec) -> Iterator[tuple[str, str]]:
 def _out_of_bounds(url: str, project: Project, closed: Sequence[str], foreign: Sequence[str], queries: JobQueries) -> str | None:
     if ".." in re.split(r"[/\\]", unquote(url)) or "::" in url or (local_path(url) is None and not PLAIN_URL.fullmatch(url)):
         return "must be a plain path or a URL of a bucket, without `..` or `?`; only an admin may name other places"
-    place = _canonical(url)
+    place = _canonicalize_url(url)
     if owners := [part for part in place.split("/") if JOB_ID.fullmatch(part)]:
         job = queries.job(owners[0]) if len(owners) == 1 else None
-        is_own = job and job.project == project.name and _within(place, _canonical(storage_url(job.id, job.spec, roots(closed[0]))))
+        is_own = (
+            job
+            and job.project == project.name
+            and _is_within(place, _canonicalize_url(storage_url(job.id, job.spec, build_storage_layout(closed[0]))))
+        )
         return None if is_own else f"{url} is not in the folder of a job of project {project.name}; `keepstep ls` lists them"
-    if any(_overlaps(place, _canonical(other)) for other in closed):
+    if any(_overlaps(place, _canonicalize_url(other)) for other in closed):
         return f"{url} contains or is part of KeepStep's own files; choose another place"
     if _in_paths(url, project):
         return None
-    if project.paths or any(_overlaps(place, _canonical(other)) for other in foreign):
+    if project.paths or any(_overlaps(place, _canonicalize_url(other)) for other in foreign):
         return f"{url} is not among the paths of project {project.name}; an admin can add it with `keepstep project set --path`"
     return None
 
@@ -109,10 +113,10 @@ def _names_foreign_job(url: str, project: Project, queries: JobQueries) -> bool:
 
 
 def _in_paths(url: str, project: Project) -> bool:
-    return any(_within(_canonical(url), _canonical(path)) for path in project.paths)
+    return any(_is_within(_canonicalize_url(url), _canonicalize_url(path)) for path in project.paths)
 
 
-def _canonical(url: str) -> str:
+def _canonicalize_url(url: str) -> str:
     """Return one spelling for each place, with symbolic links resolved."""
     if (path := local_path(url)) is not None:
         return os.path.realpath(path)
@@ -124,9 +128,9 @@ def normalize_bucket_url(url: str) -> str:
     return f"{ {'s3a': 's3', 'gcs': 'gs', 'az': 'abfs', 'abfss': 'abfs'}.get(scheme, scheme) }://{posixpath.normpath(rest.lstrip('/'))}"
 
 
-def _within(place: str, folder: str) -> bool:
+def _is_within(place: str, folder: str) -> bool:
     return f"{place}/".startswith(f"{folder.rstrip('/')}/")
 
 
 def _overlaps(one: str, other: str) -> bool:
-    return _within(one, other) or _within(other, one)
+    return _is_within(one, other) or _is_within(other, one)

@@ -9,13 +9,13 @@ from keepstep.reasons import Reason
 from keepstep.snapshot.formats.checkpoint_format import PINNED
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
-from orchestrator.core.lifecycle.backup_recovery import catch_up
-from orchestrator.core.lifecycle.group_spec import roots, storage_url
-from orchestrator.core.lifecycle.transitions import going_down
-from orchestrator.core.model.entities import Attempt, Event, Job
-from orchestrator.core.model.states import Desired
+from orchestrator.core.lifecycle.backup_recovery import catch_up_job
+from orchestrator.core.lifecycle.group_spec import build_storage_layout, storage_url
+from orchestrator.core.lifecycle.transitions import begin_takedown
+from orchestrator.core.model.entities import Attempt, Job, JobEvent
+from orchestrator.core.model.states import DesiredJobState
 from orchestrator.errors import Unavailable
-from orchestrator.services.jobs.checkpoint_inventory import Inventory
+from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from workers.storage.folders import open_folder
 from workers.storage.outcome import read_outcome
 from workers.storage.owner import read_owner
@@ -25,7 +25,7 @@ NO_FOLDER = "`keepstep db restore` suspended the job, because its folder is gone
 
 
 @dataclass
-class Findings:
+class BackupReconciliation:
     """Ids of jobs. ``continuing``: the next server runs them. ``missing``: their folders are gone. ``unknown``: they have a folder in the
     server's storage, but are not in the backup. ``unreadable``: why their checkpoints and pins could not be updated."""
 
@@ -35,10 +35,10 @@ class Findings:
     unreadable: dict[str, str] = field(default_factory=dict)
 
 
-def update_from_storage(store: SqlStore, storage: str, fence: int) -> Findings:
+def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReconciliation:
     """Update the attempts, checkpoints and pins of all jobs. No server may use ``store``. Raises the errors of storage."""
-    places, found = roots(storage), Findings()
-    inventory = Inventory(store, StoredCheckpoints(), lambda job: storage_url(job.id, job.spec, places))
+    places, found = build_storage_layout(storage), BackupReconciliation()
+    inventory = InventoryUpdater(store, StoredCheckpoints(), lambda job: storage_url(job.id, job.spec, places))
     unknown, attempts = set(open_folder(places.jobs).folders()), store.open_jobs()[1]
     for job in _all_jobs(store):
         unknown.discard(job.id)
@@ -46,9 +46,11 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> Findings:
         is_missing = job.started_at is not None and not open_folder(url).exists()
         if not job.state.final:
             job = _account_for_attempts(store, job, attempts.get(job.id), url, fence)
-            if is_missing and job.desired is Desired.RUN:  # it must not train again from zero by itself
-                store.save_intent(replace(job, desired=Desired.SUSPEND), Event(job.id, time.time(), Reason.SUSPEND_REQUESTED, NO_FOLDER))
-            elif job.desired is Desired.RUN and read_outcome(url, job.id) is None:
+            if is_missing and job.desired is DesiredJobState.RUN:  # it must not train again from zero by itself
+                store.save_intent(
+                    replace(job, desired=DesiredJobState.SUSPEND), JobEvent(job.id, time.time(), Reason.SUSPEND_REQUESTED, NO_FOLDER)
+                )
+            elif job.desired is DesiredJobState.RUN and read_outcome(url, job.id) is None:
                 found.continuing.append(job.id)
         if is_missing:
             found.missing.append(job.id)
@@ -74,8 +76,8 @@ def _all_jobs(store: SqlStore, member_of: str = "") -> list[Job]:
 def _account_for_attempts(store: SqlStore, job: Job, attempt: Attempt | None, url: str, fence: int) -> Job:
     """Skip the attempts since the backup. If there were none, let the last one end as for `keepstep down`, which costs no budget."""
     owner = read_owner(url)
-    while owner and owner.job_id == job.id and (step := catch_up(job, attempt, owner.attempt, owner.generation, time.time())):
+    while owner and owner.job_id == job.id and (step := catch_up_job(job, attempt, owner.attempt, owner.generation, time.time())):
         job, attempt = store.save_step(step, fence), step.attempt
-    if attempt is not None and (step := going_down(job, attempt, time.time())) is not None:
+    if attempt is not None and (step := begin_takedown(job, attempt, time.time())) is not None:
         job = store.save_step(step, fence)
     return job

@@ -11,13 +11,13 @@ from collections.abc import Callable
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core.model.entities import Job
 from orchestrator.errors import Unavailable
-from orchestrator.ports import Store
+from orchestrator.ports import JobStore
 
 _log = logging.getLogger(__name__)
 
 
-class Inventory:
-    def __init__(self, store: Store, stored: StoredCheckpoints, folder_of: Callable[[Job], str]) -> None:
+class InventoryUpdater:
+    def __init__(self, store: JobStore, stored: StoredCheckpoints, folder_of: Callable[[Job], str]) -> None:
         self._store, self._stored, self._folder_of = store, stored, folder_of
 
     def refresh(self, job: Job) -> None:

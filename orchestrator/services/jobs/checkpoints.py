@@ -9,30 +9,30 @@ from keepstep.reasons import EventReason
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
-from orchestrator.core.model.entities import Checkpoint, Event, Job
-from orchestrator.errors import NotFound, Refused
-from orchestrator.ports import Archive, Clock
-from orchestrator.principal import OnBehalf
-from orchestrator.services.jobs.checkpoint_inventory import Inventory
+from orchestrator.core.model.entities import Job, JobEvent, TrackedCheckpoint
+from orchestrator.errors import NotFoundError, RefusedError
+from orchestrator.ports import ArchiveStream, WallClock
+from orchestrator.principal import ScopedService
+from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.service import Service
-from orchestrator.services.jobs.start_from import NEWEST, newest_sound, no_checkpoint
+from orchestrator.services.jobs.service import JobService
+from orchestrator.services.jobs.start_from import NEWEST, explain_no_checkpoint, find_newest_valid
 from workers.contract.messages import CheckpointCheck
 
 T = TypeVar("T")
 
 
-class CheckpointService(OnBehalf):
+class CheckpointService(ScopedService):
     """Finds, verifies, pins and downloads checkpoints."""
 
     def __init__(
         self,
-        jobs: Service,
+        jobs: JobService,
         references: DataReferences,
         store: SqlStore,
-        clock: Clock,
+        clock: WallClock,
         stored: StoredCheckpoints,
-        inventory: Inventory,
+        inventory: InventoryUpdater,
     ) -> None:
         self._jobs = jobs
         self._references = references
@@ -48,23 +48,23 @@ class CheckpointService(OnBehalf):
     def latest_step(self, job: Job) -> int:
         """Return the step of the newest checkpoint that is neither damaged nor ruined by NaN. Raises NotFound ``checkpoint_not_found``."""
         checkpoints, _ = self._queries.checkpoints(job.results_id, NEWEST, None)
-        newest_by_step: dict[int, Checkpoint] = {}
+        newest_by_step: dict[int, TrackedCheckpoint] = {}
         for checkpoint in checkpoints:
             newest_by_step.setdefault(checkpoint.step, checkpoint)  # the one that the step's number means
-        newest = newest_sound(job, list(newest_by_step.values()))
+        newest = find_newest_valid(job, list(newest_by_step.values()))
         if newest is None:
-            raise NotFound("checkpoint_not_found", f"job {job.id} has no intact checkpoint; `keepstep checkpoints {job.id}` lists all")
+            raise NotFoundError("checkpoint_not_found", f"job {job.id} has no intact checkpoint; `keepstep checkpoints {job.id}` lists all")
         return newest.step
 
-    def checkpoint(self, ref: str, step: int) -> Checkpoint:
+    def checkpoint(self, ref: str, step: int) -> TrackedCheckpoint:
         """Return the newest checkpoint of a step. Raises NotFound ``job_not_found``, ``checkpoint_not_found``."""
         job = self._jobs.job(ref)
         found = self._queries.checkpoint(job.results_id, step)
         if found is None:
-            raise NotFound("checkpoint_not_found", no_checkpoint(job, step))
+            raise NotFoundError("checkpoint_not_found", explain_no_checkpoint(job, step))
         return found
 
-    def verify_checkpoint(self, ref: str, step: int) -> Checkpoint:
+    def verify_checkpoint(self, ref: str, step: int) -> TrackedCheckpoint:
         """Read every byte of a checkpoint and save the result. Raises NotFound."""
         known = self.checkpoint(ref, step)
         problem = self._stored.verify(known.url)
@@ -75,39 +75,39 @@ class CheckpointService(OnBehalf):
         self._store.save_check(known.job_id, CheckpointCheck(known.url, self._clock.now(), problem))
         if problem is not None and known.problem is None:
             text = f"the checkpoint of step {step} ({known.url}) is damaged: {problem}"
-            self._jobs.note(self._jobs.job(known.job_id), Event(known.job_id, self._clock.now(), str(EventReason.STATE_UNUSABLE), text))
+            self._jobs.note(self._jobs.job(known.job_id), JobEvent(known.job_id, self._clock.now(), str(EventReason.STATE_UNUSABLE), text))
         return self.checkpoint(known.job_id, step)
 
-    def pin_checkpoint(self, ref: str, step: int, pinned: bool) -> Checkpoint:
+    def pin_checkpoint(self, ref: str, step: int, pinned: bool) -> TrackedCheckpoint:
         """Pin a checkpoint, so that retention keeps it, or unpin it.
 
         Raises NotFound, Refused ``checkpoint_damaged``, ``checkpoint_in_use``, ``input_in_use``."""
         known = self.checkpoint(ref, step)
         if pinned and not _ask_storage(known, self._stored.pin):
-            raise NotFound("checkpoint_not_found", f"the checkpoint of step {step} is no longer in storage; retention has removed it")
+            raise NotFoundError("checkpoint_not_found", f"the checkpoint of step {step} is no longer in storage; retention has removed it")
         if not pinned:
             self._references.begin_unpin(known)
             _ask_storage(known, self._stored.unpin)
         if pinned != (known.pinned_at is not None):
             now = self._clock.now()
             if not self._store.save_pin(known.job_id, known.url, now if pinned else None):
-                raise NotFound("checkpoint_not_found", f"job {known.job_id} is being deleted, with its checkpoints")
+                raise NotFoundError("checkpoint_not_found", f"job {known.job_id} is being deleted, with its checkpoints")
             text = "is pinned, so KeepStep will not remove it" if pinned else "is no longer pinned"
             self._jobs.note(
                 self._jobs.job(known.job_id),
-                Event(known.job_id, now, str(EventReason.PIN_CHANGED), f"the checkpoint of step {step} {text}"),
+                JobEvent(known.job_id, now, str(EventReason.PIN_CHANGED), f"the checkpoint of step {step} {text}"),
             )
         return self.checkpoint(known.job_id, step)
 
-    def checkpoint_archive(self, ref: str, step: int) -> tuple[Checkpoint, Archive]:
+    def checkpoint_archive(self, ref: str, step: int) -> tuple[TrackedCheckpoint, ArchiveStream]:
         """Return a checkpoint and its files as a tar. Raises NotFound, Refused ``checkpoint_damaged``."""
         known = self.checkpoint(ref, step)
         return known, _ask_storage(known, self._stored.archive)
 
 
-def _ask_storage(checkpoint: Checkpoint, ask: Callable[[str], T]) -> T:
+def _ask_storage(checkpoint: TrackedCheckpoint, ask: Callable[[str], T]) -> T:
     """Call ``ask`` with the URL of a checkpoint. Raises Refused if the checkpoint is damaged."""
     try:
         return ask(checkpoint.url)
     except ValueError as error:
-        raise Refused("checkpoint_damaged", f"the checkpoint of step {checkpoint.step} cannot be read: {error}") from error
+        raise RefusedError("checkpoint_damaged", f"the checkpoint of step {checkpoint.step} cannot be read: {error}") from error

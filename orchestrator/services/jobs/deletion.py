@@ -8,20 +8,20 @@ from keepstep.reasons import EventReason, Reason
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
-from orchestrator.core.access.permissions import AuditEntry
-from orchestrator.core.lifecycle.allowed_requests import Verb
-from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.access.permissions import AuditRecord
+from orchestrator.core.lifecycle.allowed_requests import JobVerb
+from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.spec.job_spec import JOB_ID
-from orchestrator.errors import Refused, Unavailable
-from orchestrator.ports import Clock
-from orchestrator.principal import SERVER, OnBehalf
+from orchestrator.errors import RefusedError, Unavailable
+from orchestrator.ports import WallClock
+from orchestrator.principal import SERVER, ScopedService
 from orchestrator.services.event_log import log_events
 from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.service import Service, check
+from orchestrator.services.jobs.service import JobService, require_verb_allowed
 
 
-class DeletionService(OnBehalf):
+class DeletionService(ScopedService):
     """Removes a job from storage and the database, unless something still needs it.
 
     ``folder_of`` returns the URL of a job's folder.
@@ -29,10 +29,10 @@ class DeletionService(OnBehalf):
 
     def __init__(
         self,
-        jobs: Service,
+        jobs: JobService,
         references: DataReferences,
         store: SqlStore,
-        clock: Clock,
+        clock: WallClock,
         stored: StoredCheckpoints,
         folder_of: Callable[[Job], str],
     ) -> None:
@@ -48,7 +48,7 @@ class DeletionService(OnBehalf):
         return self._store.queries(self.principal)
 
     def delete(self, job_id: str, why: str = "a user deleted the job") -> None:
-        """Delete an ended job with its checkpoints, logs and history. If this fails midway, ``Retention`` finishes it.
+        """Delete an ended job with its checkpoints, logs and history. If this fails midway, ``RetentionLoop`` finishes it.
 
         ``why`` goes to the audit log and the server's log.
 
@@ -56,13 +56,15 @@ class DeletionService(OnBehalf):
         ``input_in_use``, ``member_in_use``.
         """
         if not JOB_ID.fullmatch(job_id):
-            raise Refused("id_needed", f"{job_id!r} is not a job id; deletion is final, so it needs the id; run `keepstep ls` to see it")
+            raise RefusedError(
+                "id_needed", f"{job_id!r} is not a job id; deletion is final, so it needs the id; run `keepstep ls` to see it"
+            )
         job = self._jobs.job(job_id)
-        check(Verb.DELETE, job)
+        require_verb_allowed(JobVerb.DELETE, job)
         newest = self._queries.attempt(job.id, job.attempt)
         if newest is not None and newest.state is not AttemptState.ENDED:
             text = f"KeepStep is still cleaning up after attempt {newest.number} of job {job.id}; try again in a moment"
-            raise Refused("job_not_removed", text)
+            raise RefusedError("job_not_removed", text)
         self._references.begin_job_deletion(job.id, self._clock.now())
         while job.set_state and (members := self._queries.jobs(None, {}, 100, None, member_of=job.id)[0]):
             for member in members:
@@ -73,10 +75,10 @@ class DeletionService(OnBehalf):
         except Unavailable as error:
             text = f"its folder cannot be removed: {error}; KeepStep tries again every 10 minutes"
             if job.deleting_at is None:  # else the event exists already
-                self._jobs.note(job, Event(job.id, self._clock.now(), str(Reason.NOT_REMOVED), text))
+                self._jobs.note(job, JobEvent(job.id, self._clock.now(), str(Reason.NOT_REMOVED), text))
             raise Unavailable(f"job {job.id} is not deleted yet: {text}") from error
         self._store.delete_job(job.id)
         self.principal.audit(detail=f"its name was {job.name!r}")
         if self.principal == SERVER:
-            self._store.audit.add(AuditEntry(self._clock.now(), SERVER.user, str(EventReason.DELETED), job.id, job.project, detail=why))
-        log_events(Event(job.id, self._clock.now(), str(EventReason.DELETED), f"{why}; its checkpoints, logs and history are gone"))
+            self._store.audit.add(AuditRecord(self._clock.now(), SERVER.user, str(EventReason.DELETED), job.id, job.project, detail=why))
+        log_events(JobEvent(job.id, self._clock.now(), str(EventReason.DELETED), f"{why}; its checkpoints, logs and history are gone"))

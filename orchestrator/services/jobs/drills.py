@@ -5,31 +5,31 @@ from __future__ import annotations
 import threading
 
 from keepstep.reasons import EventReason
-from keepstep.schemas.drills import Fault
+from keepstep.schemas.drills import DrillFault
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.lifecycle.report_validation import validate_answer
-from orchestrator.core.model.entities import Event, Job, attempt_source
-from orchestrator.core.model.states import Desired, JobState
-from orchestrator.errors import Refused
-from orchestrator.ports import Clock, Groups
-from orchestrator.principal import OnBehalf
+from orchestrator.core.lifecycle.report_validation import validate_response
+from orchestrator.core.model.entities import Job, JobEvent, attempt_source
+from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.errors import RefusedError
+from orchestrator.ports import GroupBackend, WallClock
+from orchestrator.principal import ScopedService
 from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.service import Service, with_ranks
+from orchestrator.services.jobs.service import JobService, require_ranks
 from orchestrator.services.jobs.start_from import NEWEST
 from workers.checkpoint.damage import NEWEST_IS_PINNED
 
 
-class DrillService(OnBehalf):
+class DrillService(ScopedService):
     """Passes a drill to a job's group and records it. ``wake`` starts the next reconciler pass."""
 
     def __init__(
         self,
-        jobs: Service,
+        jobs: JobService,
         references: DataReferences,
         store: SqlStore,
-        clock: Clock,
-        groups: Groups,
+        clock: WallClock,
+        groups: GroupBackend,
         wake: threading.Event,
     ) -> None:
         self._jobs = jobs
@@ -43,27 +43,27 @@ class DrillService(OnBehalf):
     def _queries(self) -> JobQueries:
         return self._store.queries(self.principal)
 
-    def drill(self, ref: str, fault: Fault, rank: int) -> str:
+    def drill(self, ref: str, fault: DrillFault, rank: int) -> str:
         """Inject a real fault into a running job. Return a sentence that says what was done.
 
         Raises NotFound, Refused ``job_not_running``, ``rank_out_of_range``, ``drill_not_possible``, ``ambiguous_name``,
         ``checkpoint_in_use``, ``input_in_use``.
         """
-        job = with_ranks(self._jobs.one(ref))
-        if job.state is not JobState.RUNNING or job.desired is not Desired.RUN:
-            raise Refused("job_not_running", f"job {job.id} is {job.state}; a drill needs a job that is RUNNING")
+        job = require_ranks(self._jobs.one(ref))
+        if job.state is not JobState.RUNNING or job.desired is not DesiredJobState.RUN:
+            raise RefusedError("job_not_running", f"job {job.id} is {job.state}; a drill needs a job that is RUNNING")
         world_size = job.spec.resources.world_size
         if not 0 <= rank < world_size:
-            raise Refused("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {world_size - 1}, not {rank}")
+            raise RefusedError("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {world_size - 1}, not {rank}")
         if fault == "corrupt_checkpoint":
             self._protect_newest_checkpoint(job)
         try:
-            done: str = validate_answer(str, self._groups.drill(job.id, job.attempt, fault, rank))
+            done: str = validate_response(str, self._groups.drill(job.id, job.attempt, fault, rank))
         except ValueError as error:
-            raise Refused("drill_not_possible", str(error)) from error
+            raise RefusedError("drill_not_possible", str(error)) from error
         source = attempt_source(job.attempt)
         self._jobs.note(
-            job, Event(job.id, self._clock.now(), str(EventReason.DRILL_INJECTED), done, source, attempt=job.attempt, rank=rank)
+            job, JobEvent(job.id, self._clock.now(), str(EventReason.DRILL_INJECTED), done, source, attempt=job.attempt, rank=rank)
         )
         self.principal.audit(detail=f"drill {fault} on rank {rank}")  # instead of the job's answer
         self._wake.set()
@@ -77,4 +77,4 @@ class DrillService(OnBehalf):
             return
         self._references.refuse_damage(newest)
         if newest.pinned_at is not None:
-            raise Refused("drill_not_possible", NEWEST_IS_PINNED)
+            raise RefusedError("drill_not_possible", NEWEST_IS_PINNED)

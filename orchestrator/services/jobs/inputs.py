@@ -7,34 +7,34 @@ from pathlib import Path
 
 from keepstep.client.transfer.upload_manifest import SCHEME
 from orchestrator.adapters.db.repositories.queries import JobQueries
-from orchestrator.adapters.storage.uploads import Uploads
-from orchestrator.core.lifecycle.group_spec import Roots, storage_url
+from orchestrator.adapters.storage.uploads import UploadStore
+from orchestrator.core.lifecycle.group_spec import StorageLayout, storage_url
 from orchestrator.core.model.entities import Job
-from orchestrator.core.spec.errors import FieldError, InvalidSpec
+from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.core.spec.experiments import After
 from orchestrator.core.spec.inputs import JobOutput
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.submission.references import explain_unknown_job
-from orchestrator.errors import NotFound, Unavailable
-from orchestrator.services.accounts.ownership import Ownership
-from workers.storage.folders import local_path, open_folder, unusable
-from workers.system.background import Calls
+from orchestrator.errors import NotFoundError, Unavailable
+from orchestrator.services.accounts.ownership import OwnershipService
+from workers.storage.folders import find_url_problem, local_path, open_folder
+from workers.system.background import BoundedExecutor
 
 ANSWER_S = 10.0
 
 
-class _Unusable(Exception):
+class _UnusableInputError(Exception):
     """An input cannot work. The message has the remedy."""
 
 
 class InputChecks:
     """``one_machine``: the nodes see the same paths as the server."""
 
-    def __init__(self, roots: Roots, one_machine: bool) -> None:
+    def __init__(self, roots: StorageLayout, one_machine: bool) -> None:
         self._roots, self._one_machine = roots, one_machine
-        self._calls = Calls(16)
+        self._calls = BoundedExecutor(16)
 
-    def resolved(self, spec: JobSpec, queries: JobQueries, ownership: Ownership) -> JobSpec:
+    def resolve_inputs(self, spec: JobSpec, queries: JobQueries, ownership: OwnershipService) -> JobSpec:
         """Return the spec with the id and storage of each job whose output it names. Raises InvalidSpec, Unavailable."""
         inputs, problems = dict(spec.inputs), []
         for name, source in spec.inputs.items():
@@ -45,44 +45,48 @@ class InputChecks:
                     self._upload(source.removeprefix(SCHEME), ownership)
                 else:
                     self._place(source, spec)
-            except (_Unusable, NotFound) as error:
+            except (_UnusableInputError, NotFoundError) as error:
                 problems.append(FieldError(f"inputs.{name}", str(error)))
         if problems:
-            raise InvalidSpec(*problems)
+            raise InvalidSpecError(*problems)
         return spec.model_copy(update={"inputs": inputs})
 
     def _output(self, wanted: JobOutput, spec: JobSpec, queries: JobQueries) -> JobOutput:
         if (job := queries.job(wanted.job, spec.project)) is None:
-            raise _Unusable(explain_unknown_job(wanted.job, spec.project))
+            raise _UnusableInputError(explain_unknown_job(wanted.job, spec.project))
         if job.set_state is not None and not (job.spec.sweep and job.spec.sweep.metric):
-            raise _Unusable(f"{job.kind} {job.id} has no best member, because it has no sweep.metric; name one of its members")
+            raise _UnusableInputError(f"{job.kind} {job.id} has no best member, because it has no sweep.metric; name one of its members")
         if not job.state.final:  # another attempt could store its outputs again
-            return _awaited(wanted, job, spec)
+            return _require_awaited(wanted, job, spec)
         job = queries.results_of(job)
 
         def check() -> None:
             files = open_folder(storage_url(job.id, job.spec, self._roots)).child("outputs").files()
             names = sorted(file.name.removesuffix(".json") for file in files if file.name.endswith(".json"))
             if wanted.output not in names:
-                raise _Unusable(f"job {job.id} ({job.state}) has stored no output {wanted.output!r}; it has {', '.join(names) or 'none'}")
+                raise _UnusableInputError(
+                    f"job {job.id} ({job.state}) has stored no output {wanted.output!r}; it has {', '.join(names) or 'none'}"
+                )
 
         self._ask_storage(check)
         return JobOutput(job=job.id, output=wanted.output, storage=job.spec.checkpoint.storage)
 
-    def _upload(self, upload_id: str, ownership: Ownership) -> None:
+    def _upload(self, upload_id: str, ownership: OwnershipService) -> None:
         if not ownership.may_use(upload_id):
-            raise _Unusable(f"upload {upload_id} does not exist; `keepstep upload --list` shows yours")
+            raise _UnusableInputError(f"upload {upload_id} does not exist; `keepstep upload --list` shows yours")
 
         def check() -> None:
-            if not Uploads(self._roots.uploads).get(upload_id).complete:
-                raise _Unusable(f"upload {upload_id} is incomplete; run `keepstep upload` with the same folder again to finish it")
+            if not UploadStore(self._roots.uploads).get(upload_id).complete:
+                raise _UnusableInputError(
+                    f"upload {upload_id} is incomplete; run `keepstep upload` with the same folder again to finish it"
+                )
 
         self._ask_storage(check)
 
     def _ask_storage(self, check: Callable[[], None]) -> None:
         try:
             self._calls.wait(check, limit_s=ANSWER_S)
-        except (_Unusable, NotFound):
+        except (_UnusableInputError, NotFoundError):
             raise
         except Exception as error:  # storage drivers raise anything
             raise Unavailable(f"storage: {error}") from error
@@ -90,8 +94,8 @@ class InputChecks:
     def _place(self, url: str, spec: JobSpec) -> None:
         """Refuse only what is certainly missing. The nodes may have disks, routes and credentials that the server lacks."""
         path = local_path(url)
-        if path is None and (problem := unusable(url)) is not None:
-            raise _Unusable(problem)
+        if path is None and (problem := find_url_problem(url)) is not None:
+            raise _UnusableInputError(problem)
         if path is None and any(name.startswith("AWS_") for name in (*spec.env, *spec.secrets)):
             return
         try:
@@ -100,7 +104,7 @@ class InputChecks:
             return
         if missing:
             remedy = "correct the URL" if path is None else "correct the path, or send a folder of your own machine with `keepstep upload`"
-            raise _Unusable(f"{url} does not exist; {remedy}")
+            raise _UnusableInputError(f"{url} does not exist; {remedy}")
 
     def _lacks_path(self, path: Path) -> bool:
         storage = local_path(self._roots.jobs)
@@ -108,12 +112,12 @@ class InputChecks:
         return not path.exists() and (self._one_machine or on_shared_disk)
 
 
-def _awaited(wanted: JobOutput, job: Job, spec: JobSpec) -> JobOutput:
+def _require_awaited(wanted: JobOutput, job: Job, spec: JobSpec) -> JobOutput:
     if After(job=job.id) not in spec.after:
         remedy = f"add `after: [{{job: {job.id}, state: succeeded}}]`, or run `keepstep wait {job.id}` first"
-        raise _Unusable(f"job {job.id} is {job.state}, so its outputs are not final; {remedy}")
+        raise _UnusableInputError(f"job {job.id} is {job.state}, so its outputs are not final; {remedy}")
     if wanted.output not in job.spec.outputs:
-        raise _Unusable(f"job {job.id} will store no output {wanted.output!r}; it has {', '.join(job.spec.outputs) or 'none'}")
+        raise _UnusableInputError(f"job {job.id} will store no output {wanted.output!r}; it has {', '.join(job.spec.outputs) or 'none'}")
     return JobOutput(job=job.id, output=wanted.output, storage=job.spec.checkpoint.storage)
 
 

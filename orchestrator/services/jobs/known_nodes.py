@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.model.entities import Node
-from orchestrator.core.model.resources import need_per_node
+from orchestrator.core.model.resources import node_requirements
 from orchestrator.core.placement.node_capacity import idle_pool
-from orchestrator.core.scheduling.explanations import never_fits
-from orchestrator.core.scheduling.outcomes import Waiting
-from orchestrator.core.scheduling.pool import Pool
+from orchestrator.core.scheduling.explanations import explain_unschedulable
+from orchestrator.core.scheduling.outcomes import WaitExplanation
+from orchestrator.core.scheduling.pool import NodePool
 from orchestrator.core.spec.sections import Resources
-from orchestrator.ports import Clock
+from orchestrator.ports import WallClock
 
 FRESH_S = 5.0  # so that a burst of submits reads the nodes once
 
 
 class KnownNodes:
-    def __init__(self, store: SqlStore, clock: Clock) -> None:
+    def __init__(self, store: SqlStore, clock: WallClock) -> None:
         self._store, self._clock = store, clock
-        self._read: tuple[float, Pool] = 0.0, Pool(())
+        self._read: tuple[float, NodePool] = 0.0, NodePool(())
 
     def all(self) -> list[Node]:
         """Return the saved nodes, including those that have left."""
@@ -27,14 +27,14 @@ class KnownNodes:
     def labels(self, resources: Resources) -> set[tuple[tuple[str, str], ...]]:
         """Return the labels of each kind of node that could run a job."""
         pool = idle_pool(self.all())
-        return {tuple(sorted(pool.node(node).labels.items())) for node in pool.usable(need_per_node(resources), 1)}
+        return {tuple(sorted(pool.node(node).labels.items())) for node in pool.usable(node_requirements(resources), 1)}
 
-    def never_fit(self, resources: Resources) -> Waiting | None:
+    def never_fit(self, resources: Resources) -> WaitExplanation | None:
         """Return why the nodes cannot run a job; None if they can, or if the server has not seen any yet. Raises Unavailable."""
         (at, pool), now = self._read, self._clock.now()
-        if abs(now - at) < FRESH_S and never_fits(resources, pool) is None:
+        if abs(now - at) < FRESH_S and explain_unschedulable(resources, pool) is None:
             return None
         nodes = self.all()
         pool = idle_pool(nodes)
         self._read = now, pool
-        return never_fits(resources, pool) if nodes else None
+        return explain_unschedulable(resources, pool) if nodes else None

@@ -13,34 +13,34 @@ from contextlib import contextmanager
 from itertools import zip_longest
 from typing import Annotated, Any
 
-from keepstep.protocol.sanitizing import Limits, escape_text
+from keepstep.protocol.sanitizing import ValueLimits, escape_text
 from keepstep.reasons import EventReason
 from orchestrator.core.access.permissions import Permission
-from orchestrator.core.lifecycle.report_validation import validate_answer
-from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.lifecycle.report_validation import validate_response
+from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import JobState
-from orchestrator.errors import NotFound, Refused
-from orchestrator.ports import Clock, Groups
-from orchestrator.services.jobs.service import Service, with_ranks
+from orchestrator.errors import NotFoundError, RefusedError
+from orchestrator.ports import GroupBackend, WallClock
+from orchestrator.services.jobs.service import JobService, require_ranks
 from workers.contract.execs import ExecInput, ExecOrder, ExecOutput, Terminal
 
 _EXEC_ID = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9a-f]{32})")  # attempt, node, token
 _WITH_RANKS = (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING)
 RECORDED = 2000  # characters of a command in its event
-LongText = Annotated[str, Limits(4 << 20)]
+LongText = Annotated[str, ValueLimits(4 << 20)]
 
 
-class Live:
+class LiveJobService:
     """Acts for the principal of ``service``. Calls about an open command raise NotFound ``exec_not_found``."""
 
-    def __init__(self, service: Service, groups: Groups, clock: Clock) -> None:
+    def __init__(self, service: JobService, groups: GroupBackend, clock: WallClock) -> None:
         self._service, self._groups, self._clock = service, groups, clock
 
     def stacks(self, ref: str) -> dict[str, list[int]]:
         """Return each stack with the ranks that have it. Raises NotFound, Refused ``job_not_running``, ``ambiguous_name``."""
         job, merged = self._running(ref), dict[str, list[int]]()
-        with _refusing(lambda why: Refused("job_not_running", why)):
-            stacks = validate_answer(dict[int, LongText], self._groups.stacks(job.id, job.attempt))
+        with _translate_refusal(lambda why: RefusedError("job_not_running", why)):
+            stacks = validate_response(dict[int, LongText], self._groups.stacks(job.id, job.attempt))
             for rank, text in sorted(stacks.items()):
                 merged.setdefault(text, []).append(rank)
         return merged
@@ -51,16 +51,16 @@ class Live:
         Raises like ``stacks``, and Refused ``rank_out_of_range``, ``exec_not_possible``."""
         job, token = self._running(ref), secrets.token_hex(16)
         if rank >= job.spec.resources.world_size:
-            raise Refused("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {job.spec.resources.world_size - 1}, not {rank}")
+            raise RefusedError("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {job.spec.resources.world_size - 1}, not {rank}")
         by_admin = self._service.principal.may(Permission.ADMINISTER)
-        with _refusing(lambda why: Refused("exec_not_possible", why)):
+        with _translate_refusal(lambda why: RefusedError("exec_not_possible", why)):
             answer = self._groups.open_exec(job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal, by_admin))
-            node, masked = validate_answer(tuple[int, LongText], answer)
+            node, masked = validate_response(tuple[int, LongText], answer)
             if not _is_masked_form(shlex.split(masked), command):  # the event and the audit log show it as the user's
                 raise ValueError("the job answered with another command than yours, so KeepStep did not start it")
         what = f"ran a command beside rank {rank}: {masked[:RECORDED]}" if command else f"opened a shell beside rank {rank}"
         text = f"{self._service.principal.who} {what}" + (f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else "")
-        self._service.note(job, Event(job.id, self._clock.now(), str(EventReason.EXEC_STARTED), text, attempt=job.attempt, rank=rank))
+        self._service.note(job, JobEvent(job.id, self._clock.now(), str(EventReason.EXEC_STARTED), text, attempt=job.attempt, rank=rank))
         self._service.principal.audit(
             detail=f"{self._service.principal.who} ran a command beside rank {rank}: {masked}" if command else text
         )
@@ -81,15 +81,19 @@ class Live:
     def _call(self, answer_type: type | None, ref: str, exec_id: str, method: str, *arguments: object) -> Any:
         job, place = self._service.job(ref), _EXEC_ID.fullmatch(exec_id)
         if place is None:
-            raise NotFound("exec_not_found", f"job {job.id} has no command with the id {exec_id!r}; use the id that you got at its start")
-        with _refusing(lambda why: NotFound("exec_not_found", why)):
+            raise NotFoundError(
+                "exec_not_found", f"job {job.id} has no command with the id {exec_id!r}; use the id that you got at its start"
+            )
+        with _translate_refusal(lambda why: NotFoundError("exec_not_found", why)):
             answer = self._groups.call_exec(job.id, int(place[1]), int(place[2]), method, place[3], *arguments)
-            return answer_type and validate_answer(answer_type, answer)
+            return answer_type and validate_response(answer_type, answer)
 
     def _running(self, ref: str) -> Job:
-        job = with_ranks(self._service.one(ref))
+        job = require_ranks(self._service.one(ref))
         if job.state not in _WITH_RANKS:
-            raise Refused("job_not_running", f"job {job.id} is {job.state}, so it has no running ranks; `keepstep get {job.id}` says why")
+            raise RefusedError(
+                "job_not_running", f"job {job.id} is {job.state}, so it has no running ranks; `keepstep get {job.id}` says why"
+            )
         return job
 
 
@@ -103,7 +107,7 @@ def _is_masked_form(masked: Sequence[str], command: Sequence[str]) -> bool:
 
 
 @contextmanager
-def _refusing(refusal: Callable[[str], Exception]) -> Iterator[None]:
+def _translate_refusal(refusal: Callable[[str], Exception]) -> Iterator[None]:
     """Turn the refusal of a group into the server's."""
     try:
         yield

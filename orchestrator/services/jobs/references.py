@@ -9,13 +9,13 @@ from functools import cache
 from pathlib import Path
 
 from keepstep.client.transfer.upload_manifest import SCHEME
-from keepstep.snapshot.formats.checkpoint_format import FOLDER, parse_name
+from keepstep.snapshot.formats.checkpoint_format import FOLDER, parse_folder_name
 from orchestrator.adapters.db.repositories.references import JobDefinition
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access.permissions import Permission
-from orchestrator.core.lifecycle.group_spec import Roots, storage_url
-from orchestrator.core.model.entities import Checkpoint
-from orchestrator.core.spec.errors import FieldError, InvalidSpec
+from orchestrator.core.lifecycle.group_spec import StorageLayout, storage_url
+from orchestrator.core.model.entities import TrackedCheckpoint
+from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.core.spec.job_spec import JOB_ID, JobSpec
 from orchestrator.core.submission.references import (
     ALL_CHECKPOINTS,
@@ -25,11 +25,11 @@ from orchestrator.core.submission.references import (
     list_named_references,
     list_paths,
 )
-from orchestrator.errors import Refused, Unavailable
-from orchestrator.principal import SERVER, OnBehalf
+from orchestrator.errors import RefusedError, Unavailable
+from orchestrator.principal import SERVER, ScopedService
 from orchestrator.services.jobs.admission import normalize_bucket_url
 from workers.storage.folders import local_path
-from workers.system.background import Calls
+from workers.system.background import BoundedExecutor
 
 _log = logging.getLogger(__name__)
 ANSWER_S = 10.0
@@ -45,12 +45,12 @@ _REFUSALS = {
 }
 
 
-class DataReferences(OnBehalf):
+class DataReferences(ScopedService):
     """Every method can raise Unavailable. Those that ask about needed data raise Refused ``checkpoint_in_use`` or ``input_in_use``."""
 
-    def __init__(self, store: SqlStore, roots: Roots) -> None:
+    def __init__(self, store: SqlStore, roots: StorageLayout) -> None:
         self._store, self._roots = store, roots
-        self._calls = Calls(64)
+        self._calls = BoundedExecutor(64)
 
     def resolve_paths(self, paths: Iterable[tuple[ReferenceKind, str]]) -> set[DataReference]:
         """Return a reference for each job, upload or bundle that one of the paths leads into or through."""
@@ -84,7 +84,7 @@ class DataReferences(OnBehalf):
         if nested := self.resolve_paths(storages):
             source = min(reference.source for reference in nested)
             text = f"is inside the folder of {source}, and would be deleted with it; choose a place outside that folder"
-            raise InvalidSpec(FieldError("checkpoint.storage", text))
+            raise InvalidSpecError(FieldError("checkpoint.storage", text))
 
     def begin_job_deletion(self, job_id: str, now: float) -> None:
         """Mark a job as being deleted. Also raises Refused ``checkpoint_pinned``, ``member_in_use``."""
@@ -100,13 +100,13 @@ class DataReferences(OnBehalf):
         """Let new jobs use an upload that was sent again after its deletion."""
         self._store.references.reopen_upload(upload_id)
 
-    def begin_unpin(self, checkpoint: Checkpoint) -> None:
+    def begin_unpin(self, checkpoint: TrackedCheckpoint) -> None:
         """Mark a checkpoint as unpinned. Only then may its pin leave storage."""
         self._backfill()
         dependents = self._store.references.begin_unpin(checkpoint.job_id, checkpoint.url)
         self._refuse(f"unpin the checkpoint of step {checkpoint.step}", dependents)
 
-    def refuse_damage(self, checkpoint: Checkpoint) -> None:
+    def refuse_damage(self, checkpoint: TrackedCheckpoint) -> None:
         """Refuse a drill on a checkpoint that a job needs."""
         self._backfill()
         dependents = self._store.references.find_checkpoint_dependents(checkpoint.job_id, checkpoint.url)
@@ -153,8 +153,8 @@ class DataReferences(OnBehalf):
         kind = (visible or dependents)[0].kind
         text = f"cannot {action}: {_explain_need(kind, visible)}"
         if kind is ReferenceKind.INPUT:
-            raise Refused("input_in_use", text)
-        raise Refused("checkpoint_in_use", text)
+            raise RefusedError("input_in_use", text)
+        raise RefusedError("checkpoint_in_use", text)
 
 
 def _explain_need(kind: ReferenceKind, visible: Sequence[DependentJob]) -> str:
@@ -172,7 +172,7 @@ def _find_checkpoint(kind: ReferenceKind, names: list[str]) -> str:
     """Return the ``checkpoint`` of a reference to the place that ``names`` lead to from a job's folder."""
     if kind is ReferenceKind.INPUT and names in ([], [FOLDER]):
         return ALL_CHECKPOINTS
-    in_checkpoint = len(names) > 1 and names[0] == FOLDER and parse_name(names[1]) is not None
+    in_checkpoint = len(names) > 1 and names[0] == FOLDER and parse_folder_name(names[1]) is not None
     return names[1] if in_checkpoint else ""
 
 

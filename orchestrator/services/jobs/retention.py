@@ -14,13 +14,13 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.bundles import Bundles
-from orchestrator.adapters.storage.uploads import Uploads
-from orchestrator.errors import NotFound, Refused, Unavailable, Unreadable
-from orchestrator.ports import Clock
+from orchestrator.adapters.storage.bundles import BundleStore
+from orchestrator.adapters.storage.uploads import UploadStore
+from orchestrator.errors import NotFoundError, RefusedError, Unavailable, UnreadableRecordError
+from orchestrator.ports import WallClock
 from orchestrator.services.jobs.deletion import DeletionService
 from orchestrator.services.jobs.references import DataReferences
-from workers.system.background import looping
+from workers.system.background import background_loop
 
 _log = logging.getLogger(__name__)
 INTERVAL_S = 600.0
@@ -30,7 +30,7 @@ ABANDONED_S = 7 * DAY  # for an incomplete upload
 BATCH = 500  # jobs deleted per run
 
 
-class Retention:
+class RetentionLoop:
     """``keep_days``: None keeps ended jobs forever. ``leads`` returns whether this server is the leader."""
 
     def __init__(
@@ -38,9 +38,9 @@ class Retention:
         deletion: DeletionService,
         references: DataReferences,
         store: SqlStore,
-        bundles: Bundles,
-        uploads: Uploads,
-        clock: Clock,
+        bundles: BundleStore,
+        uploads: UploadStore,
+        clock: WallClock,
         leads: Callable[[], bool],
         keep_days: float | None,
     ) -> None:
@@ -77,16 +77,16 @@ class Retention:
                 return
             try:
                 self._deletion.delete(job_id, why)
-            except NotFound:
+            except NotFoundError:
                 pass
-            except (Refused, Unreadable) as error:
+            except (RefusedError, UnreadableRecordError) as error:
                 _log.info("not deleted yet: %s", error, extra={"job": job_id})
             except Unavailable as error:
                 _log.warning("%s", error, extra={"job": job_id})
 
     def running(self, wait_s: float) -> AbstractContextManager[None]:
         """Clean up in a thread until the context ends. Then wait up to ``wait_s`` for it."""
-        return looping("retention", self._run, self._stopping.set, wait_s)
+        return background_loop("retention", self._run, self._stopping.set, wait_s)
 
     def _run(self) -> None:
         while not self._stopping.wait(INTERVAL_S):

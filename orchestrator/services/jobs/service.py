@@ -19,27 +19,27 @@ from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core.access.permissions import Permission
-from orchestrator.core.lifecycle.allowed_requests import REFUSALS, Effect, Verb, effect
-from orchestrator.core.lifecycle.transitions import grace_of
+from orchestrator.core.lifecycle.allowed_requests import REFUSALS, JobVerb, VerbEffect, find_verb_effect
+from orchestrator.core.lifecycle.transitions import job_grace_s
 from orchestrator.core.model.cost_limits import CostLimit
-from orchestrator.core.model.entities import Event, Job
-from orchestrator.core.model.holds import hold
-from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.model.entities import Job, JobEvent
+from orchestrator.core.model.holds import find_hold
+from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.core.spec.changes import LIVE_FIELDS, with_live_changes
 from orchestrator.core.spec.job_spec import JOB_ID
-from orchestrator.errors import Conflict, Forbidden, Locked, NotFound, Refused
-from orchestrator.ports import Clock
-from orchestrator.principal import SERVER, OnBehalf
+from orchestrator.errors import ForbiddenError, Locked, NotFoundError, RefusedError, VersionConflictError
+from orchestrator.ports import WallClock
+from orchestrator.principal import SERVER, ScopedService
 from orchestrator.services.event_log import log_events
-from orchestrator.services.jobs.results.costs import Costs
+from orchestrator.services.jobs.results.costs import CostService
 from orchestrator.services.secrets import JobSecrets, masking_warnings
 from workers.contract.messages import Incident
 
-Intent = Callable[[Job], tuple[Job, str]]  # returns the changed job and the text of its event
+JobIntent = Callable[[Job], tuple[Job, str]]  # returns the changed job and the text of its event
 _TRIES = 20  # if the reconciler changes the same job at the same time
 
 
-class Service(OnBehalf):
+class JobService(ScopedService):
     """Finds, cancels, suspends, resumes and changes the jobs that the principal may reach.
 
     ``wake`` starts the next reconciler pass. ``folder_of`` returns the URL of a job's folder.
@@ -48,10 +48,10 @@ class Service(OnBehalf):
     def __init__(
         self,
         store: SqlStore,
-        clock: Clock,
+        clock: WallClock,
         wake: threading.Event,
         secrets: JobSecrets,
-        costs: Costs,
+        costs: CostService,
         stored: StoredCheckpoints,
         folder_of: Callable[[Job], str],
     ) -> None:
@@ -73,7 +73,7 @@ class Service(OnBehalf):
         Raises NotFound ``job_not_found``, Refused ``ambiguous_name`` if several projects have the name."""
         job = self._queries.job(ref)
         if job is None:
-            raise NotFound("job_not_found", f"no job has the id or name {ref!r}; `keepstep ls` lists them")
+            raise NotFoundError("job_not_found", f"no job has the id or name {ref!r}; `keepstep ls` lists them")
         return job
 
     def cancel(self, ref: str, grace_s: float | None = None, force: bool = False) -> Job:
@@ -86,17 +86,17 @@ class Service(OnBehalf):
         who = self.principal.who
 
         def wanted(job: Job) -> tuple[Job, str]:
-            asked = job.desired is Desired.CANCEL
+            asked = job.desired is DesiredJobState.CANCEL
             if force and not job.state.final:
                 text = "its study stops it at the target" if job.is_at_target else f"{who} cancelled the job without a final checkpoint"
-                return replace(job, desired=Desired.CANCEL, grace_s=0.0, forced=True), text
-            known_s = grace_of(job, self._queries.attempt(job.id, job.attempt))
+                return replace(job, desired=DesiredJobState.CANCEL, grace_s=0.0, forced=True), text
+            known_s = job_grace_s(job, self._queries.attempt(job.id, job.attempt))
             if asked and (job.state.final or grace_s is None or grace_s >= known_s):
                 return job, ""
             text = f"{who} shortened the grace period to {grace_s:g} s" if asked else f"{who} cancelled the job"
-            return replace(job, desired=Desired.CANCEL, grace_s=grace_s), text
+            return replace(job, desired=DesiredJobState.CANCEL, grace_s=grace_s), text
 
-        job = self._intend(ref, Verb.CANCEL, Reason.CANCEL_REQUESTED, wanted)
+        job = self._intend(ref, JobVerb.CANCEL, Reason.CANCEL_REQUESTED, wanted)
         if job.attempt:  # it may have been suspended, and no attempt will follow
             self._stored.discard_bases(self._folder_of(job), job.attempt)
         return job
@@ -110,58 +110,58 @@ class Service(OnBehalf):
         def wanted(job: Job) -> tuple[Job, str]:
             if self._is_operator and self.principal.user != job.user:
                 job = replace(job, suspended_by=self.principal.user)
-            return replace(job, desired=Desired.SUSPEND), f"{self.principal.who} suspended the job"
+            return replace(job, desired=DesiredJobState.SUSPEND), f"{self.principal.who} suspended the job"
 
-        return self._intend(ref, Verb.SUSPEND, Reason.SUSPEND_REQUESTED, wanted)
+        return self._intend(ref, JobVerb.SUSPEND, Reason.SUSPEND_REQUESTED, wanted)
 
     def resume(self, ref: str) -> Job:
         """Put a job back into the queue that is suspended, or pauses after a lost attempt. One that is still being suspended follows when
         that is done. Raises like ``suspend``, Forbidden, and Refused ``job_is_held``."""
 
         def wanted(job: Job) -> tuple[Job, str]:
-            self.respect_suspension(job, job.suspended_by, Verb.RESUME)
-            if job.state is JobState.SUSPENDED and job.desired is Desired.RUN and self._is_held(job):
-                raise Refused("job_is_held", f"job {job.id} cannot resume: it is {job.message}")
+            self.respect_suspension(job, job.suspended_by, JobVerb.RESUME)
+            if job.state is JobState.SUSPENDED and job.desired is DesiredJobState.RUN and self._is_held(job):
+                raise RefusedError("job_is_held", f"job {job.id} cannot resume: it is {job.message}")
             job = replace(job, turn=replace(job.turn, retry_at=None))
-            return replace(job, desired=Desired.RUN, suspended_by=None), f"{self.principal.who} resumed the job"
+            return replace(job, desired=DesiredJobState.RUN, suspended_by=None), f"{self.principal.who} resumed the job"
 
-        return self._intend(ref, Verb.RESUME, EventReason.RESUME_REQUESTED, wanted)
+        return self._intend(ref, JobVerb.RESUME, EventReason.RESUME_REQUESTED, wanted)
 
     @property
     def _is_operator(self) -> bool:
         """KeepStep itself does not count: it suspends and resumes trials for the owner of a study."""
         return self.principal != SERVER and self.principal.may(Permission.OPERATE)
 
-    def respect_suspension(self, job: Job, operator: str | None, verb: Verb) -> None:
+    def respect_suspension(self, job: Job, operator: str | None, verb: JobVerb) -> None:
         """Raise Forbidden if an operator suspended the job, and the principal is not one."""
         if operator is not None and not self._is_operator:
-            raise Forbidden(f"a suspension by {operator} applies to {job.kind} {job.id}; ask an operator or an admin to {verb} it")
+            raise ForbiddenError(f"a suspension by {operator} applies to {job.kind} {job.id}; ask an operator or an admin to {verb} it")
 
     def _is_held(self, job: Job) -> bool:
-        return hold(job, {one.id: one for one in self._store.sets.open()}, self._store.projects.all(), self._clock.now()) is not None
+        return find_hold(job, {one.id: one for one in self._store.sets.open()}, self._store.projects.all(), self._clock.now()) is not None
 
     def set_max_cost(self, ref: str, amount: float | None) -> Job:
         """Change or remove the cost limit of a job or set. A job that the old one has stopped then resumes.
 
         Raises NotFound, InvalidSpec, Refused ``job_is_final``, ``job_is_cancelling``, ``limit_already_spent``, ``ambiguous_name``."""
         for _ in range(_TRIES):
-            check(Verb.SUSPEND, job := self.one(ref))
+            require_verb_allowed(JobVerb.SUSPEND, job := self.one(ref))
             if amount is not None:
                 self._costs.require_prices()
                 costs = self._costs.acting_for(SERVER)  # a limit counts all costs, whoever asks
-                spent = costs.of_jobs([job.id])[job.id].cost() or 0.0
+                spent = costs.sum_by_job([job.id])[job.id].cost() or 0.0
                 old = job.cost_limit
                 if old is not None and old.reached and amount <= max(spent, old.amount):
                     text = f"job {job.id} has reached its limit of {old.amount:g}, and has cost {format_money(spent, self._costs.currency)}"
-                    raise Refused("limit_already_spent", f"{text}; give more than both", "max_cost")
+                    raise RefusedError("limit_already_spent", f"{text}; give more than both", "max_cost")
             text = f"{self.principal.who} set max_cost to {'none' if amount is None else format_money(amount, self._costs.currency)}"
-            event = Event(job.id, self._clock.now(), str(EventReason.COST_LIMIT_CHANGED), text)
+            event = JobEvent(job.id, self._clock.now(), str(EventReason.COST_LIMIT_CHANGED), text)
             if saved := self._store.limits.save(job, None if amount is None else CostLimit(amount), [event]):
                 self.principal.audit(detail=text)
                 log_events(event)
                 self._wake.set()
                 return saved
-        raise Conflict(f"job {ref} kept changing")
+        raise VersionConflictError(f"job {ref} kept changing")
 
     def make_preemptible(self, ref: str) -> Job:
         """Set ``preemptible: true`` in the spec of a job, or of a set and its active members, so that they may borrow GPUs.
@@ -182,7 +182,7 @@ class Service(OnBehalf):
         found = self.one(ref)
         _, values = with_live_changes(found.spec, changes)
         if values and self.principal.user != found.user and not self.principal.is_admin:
-            raise Forbidden(f"only user {found.user} or an admin may change the secrets of job {found.id}")
+            raise ForbiddenError(f"only user {found.user} or an admin may change the secrets of job {found.id}")
         shown = (f"{name} to {value if name in LIVE_FIELDS else 'a new value'}" for name, value in changes.items())
         text = f"{self.principal.who} set {', '.join(shown)}"
 
@@ -194,54 +194,58 @@ class Service(OnBehalf):
         try:
             self._change_with_members(found.id, EventReason.SPEC_CHANGED, wanted, values)
         except Locked as error:
-            raise Refused("secrets_locked", f"the other secrets of job {found.id} cannot be decrypted: {error}; set all of them") from error
+            raise RefusedError(
+                "secrets_locked", f"the other secrets of job {found.id} cannot be decrypted: {error}; set all of them"
+            ) from error
         for warning in masking_warnings(values):
-            self.note(self.job(found.id), Event(found.id, self._clock.now(), str(EventReason.SECRET_NOT_MASKED), warning))
+            self.note(self.job(found.id), JobEvent(found.id, self._clock.now(), str(EventReason.SECRET_NOT_MASKED), warning))
         return self.job(found.id)
 
-    def _change_with_members(self, ref: str, reason: EventReason, wanted: Intent, secrets: Mapping[str, str] | None = None) -> Job:
-        saved = self._intend(ref, Verb.SUSPEND, reason, wanted, secrets)
+    def _change_with_members(self, ref: str, reason: EventReason, wanted: JobIntent, secrets: Mapping[str, str] | None = None) -> Job:
+        saved = self._intend(ref, JobVerb.SUSPEND, reason, wanted, secrets)
         if saved.set_state is not None:
             for member_id in self._queries.active_members(saved.id):
-                with suppress(Refused):  # it is ending
-                    self._intend(member_id, Verb.SUSPEND, reason, wanted, secrets)
+                with suppress(RefusedError):  # it is ending
+                    self._intend(member_id, JobVerb.SUSPEND, reason, wanted, secrets)
             self.principal.audit(target=saved.id)
         return saved
 
-    def _intend(self, ref: str, verb: Verb, reason: Reason | EventReason, wanted: Intent, secrets: Mapping[str, str] | None = None) -> Job:
+    def _intend(
+        self, ref: str, verb: JobVerb, reason: Reason | EventReason, wanted: JobIntent, secrets: Mapping[str, str] | None = None
+    ) -> Job:
         """Save what a user wants. ``secrets``: new values."""
         for _ in range(_TRIES):
             job = self.one(ref)
-            check(verb, job)
+            require_verb_allowed(verb, job)
             changed, text = wanted(job)
             if changed == job:
                 return job
-            event = Event(job.id, self._clock.now(), str(reason), text, attempt=job.attempt or None)
+            event = JobEvent(job.id, self._clock.now(), str(reason), text, attempt=job.attempt or None)
             sealed = self._secrets.merge(job, job.spec.secrets, secrets) if secrets else None
             try:
                 saved = self._store.save_intent(changed, event, with_spec=changed.spec != job.spec, sealed=sealed)
-            except Conflict:
+            except VersionConflictError:
                 continue
             self.principal.audit(detail=text)
             log_events(event)
             self._wake.set()
             return saved
-        raise Conflict(f"job {ref} kept changing")
+        raise VersionConflictError(f"job {ref} kept changing")
 
     def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident:
         """Return the incident with this key. Raises NotFound ``incident_not_found``."""
         found = self._queries.incident(job_id, attempt, generation, number)
         if found is None:
             text = f"job {job_id} has no incident in attempt {attempt}, generation {generation}; `keepstep incidents` lists them"
-            raise NotFound("incident_not_found", text)
+            raise NotFoundError("incident_not_found", text)
         return found
 
-    def note(self, job: Job, event: Event) -> None:
+    def note(self, job: Job, event: JobEvent) -> None:
         """Add an event to a job, even if the job changes at the same time."""
         for _ in range(_TRIES):
             try:
                 self._store.save_intent(job, event)
-            except Conflict:
+            except VersionConflictError:
                 job = self.job(job.id)
             else:
                 self.principal.audit(detail=event.message)
@@ -252,19 +256,19 @@ class Service(OnBehalf):
         """Return the job that an operation refers to. Raises Refused ``ambiguous_name`` if several active jobs share the name."""
         active = [] if JOB_ID.fullmatch(ref) else self._queries.active(ref)
         if len(active) > 1:
-            raise Refused("ambiguous_name", f"several active jobs have the name {ref!r}: {', '.join(active)}; use an id instead")
+            raise RefusedError("ambiguous_name", f"several active jobs have the name {ref!r}: {', '.join(active)}; use an id instead")
         return self.job(ref)
 
 
-def check(verb: Verb, job: Job) -> None:
+def require_verb_allowed(verb: JobVerb, job: Job) -> None:
     """Raises Refused if the job's state does not allow ``verb``."""
-    found = effect(verb, job)
-    if not isinstance(found, Effect):
-        raise Refused(found, f"job {job.id} is {job.state}, so {verb} is refused: {REFUSALS[found]}")
+    found = find_verb_effect(verb, job)
+    if not isinstance(found, VerbEffect):
+        raise RefusedError(found, f"job {job.id} is {job.state}, so {verb} is refused: {REFUSALS[found]}")
 
 
-def with_ranks(job: Job) -> Job:
+def require_ranks(job: Job) -> Job:
     """Raises Refused ``job_not_running`` for a set."""
     if job.set_state is not None:
-        raise Refused("job_not_running", f"{job.kind} {job.id} has no ranks; choose a member from `keepstep ls --member-of {job.id}`")
+        raise RefusedError("job_not_running", f"{job.kind} {job.id} has no ranks; choose a member from `keepstep ls --member-of {job.id}`")
     return job

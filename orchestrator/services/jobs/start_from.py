@@ -8,26 +8,26 @@ from dataclasses import replace
 
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
-from orchestrator.core.model.entities import Checkpoint, Job
+from orchestrator.core.model.entities import Job, TrackedCheckpoint
 from orchestrator.core.model.projects import Project
-from orchestrator.core.spec.errors import FieldError, InvalidSpec
+from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.sections import StartFrom
 from orchestrator.core.submission.references import explain_missing_pin, explain_unknown_job
-from orchestrator.errors import NotFound, Refused
+from orchestrator.errors import NotFoundError, RefusedError
 from orchestrator.services.accounts.job_users import find_file_user
-from orchestrator.services.jobs.checkpoint_inventory import Inventory
+from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from workers.contract.messages import Origin
 from workers.storage.folders import local_path
 
 NEWEST = 200  # how many checkpoints to search for an intact one
 
 
-class Origins:
-    def __init__(self, queries: JobQueries, inventory: Inventory) -> None:
+class OriginResolver:
+    def __init__(self, queries: JobQueries, inventory: InventoryUpdater) -> None:
         self._queries, self._inventory = queries, inventory
 
-    def of_retry(self, parent: Job, step: int | None) -> Origin | None:
+    def find_retry_origin(self, parent: Job, step: int | None) -> Origin | None:
         """Return the checkpoint of ``step``, or the newest intact one that NaN has not ruined. If there is none, return the one that
         ``parent`` started from.
 
@@ -37,29 +37,29 @@ class Origins:
         if step is not None:
             known = self._queries.checkpoint(parent.id, step)
             if known is None:
-                raise NotFound("checkpoint_not_found", no_checkpoint(parent, step))
+                raise NotFoundError("checkpoint_not_found", explain_no_checkpoint(parent, step))
             if known.problem is not None:
-                raise Refused("checkpoint_damaged", f"step: {_damaged(known)}")
+                raise RefusedError("checkpoint_damaged", f"step: {_explain_damage(known)}")
             return _origin(known)
         found = self._newest(parent)
         intact = [checkpoint for checkpoint in found if checkpoint.problem is None]
         if not intact and (found or parent.checkpoint_step is not None):
             text = f"all checkpoints of job {parent.id} are damaged or unreadable; to start from step 0, submit the job as a new one"
-            raise Refused("no_sound_checkpoint", text)
-        return newest_sound(parent, intact) or self._inherit_origin(parent)
+            raise RefusedError("no_sound_checkpoint", text)
+        return find_newest_valid(parent, intact) or self._inherit_origin(parent)
 
     def _inherit_origin(self, parent: Job) -> Origin | None:
         """Return the checkpoint that ``parent`` started from. Its reference ended with it, so that one may be pruned by now."""
         origin = parent.origin
         if origin and self._queries.job_names([origin.job_id]) and self._queries.checkpoint(origin.job_id, origin.step) is None:
             text = f"job {parent.id} started from step {origin.step} of {origin.source}, which is removed by now; submit a new job"
-            raise Refused("no_sound_checkpoint", text)
+            raise RefusedError("no_sound_checkpoint", text)
         return origin
 
     def explain_skipped(self, source: Job) -> str:
         """Return a remark if a start that names no step skips the newest intact checkpoint because of NaN."""
         intact = [checkpoint for checkpoint in self._newest(source) if checkpoint.problem is None]
-        if intact and _ruined(source, intact[0]):
+        if intact and _is_ruined(source, intact[0]):
             return f", because NaN has ruined the newest state, of step {intact[0].step}"
         return ""
 
@@ -76,31 +76,31 @@ class Origins:
         if wanted.step is not None:
             known = self._queries.checkpoint(source.id, wanted.step)
             if known is None:
-                raise _refusal("step", no_checkpoint(source, wanted.step))
+                raise _refusal("step", explain_no_checkpoint(source, wanted.step))
             if known.problem is not None:
-                raise _refusal("step", _damaged(known))
-            if not _stays(source, known):
+                raise _refusal("step", _explain_damage(known))
+            if not _is_safe_from_pruning(source, known):
                 raise _refusal("step", explain_missing_pin(source.id, source.state, known.step))
             return _origin(known)
-        intact = [checkpoint for checkpoint in self._newest(source) if checkpoint.problem is None and not _ruined(source, checkpoint)]
+        intact = [checkpoint for checkpoint in self._newest(source) if checkpoint.problem is None and not _is_ruined(source, checkpoint)]
         if not intact:
             other = f"; it started from step {source.origin.step} of {source.origin.source}" if source.origin is not None else ""
             raise _refusal("job", f"job {source.id} has no intact checkpoint{other}; choose another job, or leave start_from out")
-        kept = next((checkpoint for checkpoint in intact if _stays(source, checkpoint)), None)
+        kept = next((checkpoint for checkpoint in intact if _is_safe_from_pruning(source, checkpoint)), None)
         if kept is None:
             raise _refusal("job", explain_missing_pin(source.id, source.state, intact[0].step))
         return _origin(kept)
 
-    def _newest(self, job: Job) -> list[Checkpoint]:
+    def _newest(self, job: Job) -> list[TrackedCheckpoint]:
         return self._queries.checkpoints(job.id, NEWEST, None)[0]
 
 
-def newest_sound(job: Job, checkpoints: Sequence[Checkpoint]) -> Origin | None:
+def find_newest_valid(job: Job, checkpoints: Sequence[TrackedCheckpoint]) -> Origin | None:
     """Return the first of a job's checkpoints that is neither damaged nor ruined by NaN."""
-    return next((_origin(each) for each in checkpoints if each.problem is None and not _ruined(job, each)), None)
+    return next((_origin(each) for each in checkpoints if each.problem is None and not _is_ruined(job, each)), None)
 
 
-def at_path(spec: JobSpec, project: Project, bundle_url: str | None, stored: StoredCheckpoints) -> Origin:
+def find_origin_at_path(spec: JobSpec, project: Project, bundle_url: str | None, stored: StoredCheckpoints) -> Origin:
     """Return the checkpoint at ``start_from.path``. The nodes verify its checksums when they read it. Raises InvalidSpec, Unavailable."""
     assert spec.start_from is not None
     path = spec.start_from.path or ""
@@ -120,27 +120,27 @@ def at_path(spec: JobSpec, project: Project, bundle_url: str | None, stored: Sto
         raise _refusal("path", f"cannot start from {path}: {error}") from error
 
 
-def _origin(checkpoint: Checkpoint) -> Origin:
+def _origin(checkpoint: TrackedCheckpoint) -> Origin:
     return Origin(checkpoint.job_id, checkpoint.url, checkpoint.step)
 
 
-def _ruined(job: Job, checkpoint: Checkpoint) -> bool:
+def _is_ruined(job: Job, checkpoint: TrackedCheckpoint) -> bool:
     """Return whether it is useless to train on from this checkpoint. Metrics alone count only if the job has declared NaN an error."""
     return checkpoint.ruined or (job.spec.restart.stop_on_nan and not checkpoint.finite)
 
 
-def _stays(source: Job, checkpoint: Checkpoint) -> bool:
+def _is_safe_from_pruning(source: Job, checkpoint: TrackedCheckpoint) -> bool:
     """Return whether the checkpoint is safe from removal. Active jobs remove old checkpoints that are not pinned."""
     return source.state.final or checkpoint.pinned_at is not None
 
 
-def _refusal(field: str, message: str) -> InvalidSpec:
-    return InvalidSpec(FieldError(f"start_from.{field}", message))
+def _refusal(field: str, message: str) -> InvalidSpecError:
+    return InvalidSpecError(FieldError(f"start_from.{field}", message))
 
 
-def no_checkpoint(job: Job, step: int) -> str:
+def explain_no_checkpoint(job: Job, step: int) -> str:
     return f"job {job.id} has no checkpoint of step {step}; run `keepstep checkpoints {job.id}` to list them"
 
 
-def _damaged(known: Checkpoint) -> str:
+def _explain_damage(known: TrackedCheckpoint) -> str:
     return f"the checkpoint of step {known.step} is damaged: {known.problem}; choose another"

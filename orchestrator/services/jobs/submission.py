@@ -16,30 +16,30 @@ from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.experiments.trials import study_name
-from orchestrator.core.lifecycle.allowed_requests import Verb
-from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.lifecycle.allowed_requests import JobVerb
+from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.changes import with_changes
-from orchestrator.core.spec.job_spec import JobSpec, dump, without_values
-from orchestrator.core.submission.references import with_rivals
-from orchestrator.core.submission.spec_defaults import open_fields, reopen_resources
-from orchestrator.errors import Gone, KeyReused, Locked, Refused
-from orchestrator.ports import Clock
-from orchestrator.principal import OnBehalf
-from orchestrator.services.accounts.ownership import Ownership
+from orchestrator.core.spec.job_spec import JobSpec, dump_spec, split_secret_values
+from orchestrator.core.submission.references import with_compared_specs
+from orchestrator.core.submission.spec_defaults import list_unset_fields, reopen_resources
+from orchestrator.errors import KeyReusedError, Locked, RefusedError, SourceDeletedError
+from orchestrator.ports import WallClock
+from orchestrator.principal import ScopedService
+from orchestrator.services.accounts.ownership import OwnershipService
 from orchestrator.services.event_log import log_events
-from orchestrator.services.jobs.checkpoint_inventory import Inventory
-from orchestrator.services.jobs.experiment_admission import equipped
+from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
+from orchestrator.services.jobs.experiment_admission import initialize_job
 from orchestrator.services.jobs.known_nodes import KnownNodes
-from orchestrator.services.jobs.service import Service, check
-from orchestrator.services.jobs.start_from import Origins
+from orchestrator.services.jobs.service import JobService, require_verb_allowed
+from orchestrator.services.jobs.start_from import OriginResolver
 from orchestrator.services.jobs.validation import SpecValidator
 from orchestrator.services.secrets import JobSecrets, masking_warnings
 from workers.contract.messages import Origin
 
 
-class SubmissionService(OnBehalf):
+class SubmissionService(ScopedService):
     """Saves valid jobs as PENDING. A repeated request returns the job that it created before.
 
     ``wake`` starts the next reconciler pass. ``choose_user``: see ``ProjectUsers.choose_user``.
@@ -47,14 +47,14 @@ class SubmissionService(OnBehalf):
 
     def __init__(
         self,
-        jobs: Service,
+        jobs: JobService,
         validator: SpecValidator,
         store: SqlStore,
-        clock: Clock,
+        clock: WallClock,
         wake: threading.Event,
         *,
         secrets: JobSecrets,
-        inventory: Inventory,
+        inventory: InventoryUpdater,
         user_limits: UserLimits | None = None,
         new_id: Callable[[], str] | None = None,
         choose_user: Callable[[Job], object] = lambda job: None,
@@ -69,7 +69,7 @@ class SubmissionService(OnBehalf):
         self.user_limits = user_limits or UserLimits()
         self._new_id = new_id or new_job_id
         self._choose_user = choose_user
-        self._ownership = Ownership(store.projects)
+        self._ownership = OwnershipService(store.projects)
         self._known_nodes = KnownNodes(store, clock)
 
     @property
@@ -77,25 +77,25 @@ class SubmissionService(OnBehalf):
         return self._store.queries(self.principal)
 
     @property
-    def _origins(self) -> Origins:
-        return Origins(self._queries, self._inventory)
+    def _origins(self) -> OriginResolver:
+        return OriginResolver(self._queries, self._inventory)
 
     def submit(self, spec: JobSpec, idempotency_key: str | None, body_hash: str) -> tuple[Job, bool]:
         """Create a job, or find the one that the same key created before. Return it and whether it is new. ``body_hash``: of the spec
         without secret values. Raises KeyReused, InvalidSpec, Refused ``bundle_not_found``, ``storage_unusable``, ``secrets_locked``."""
-        chosen = open_fields(spec)
+        chosen = list_unset_fields(spec)
         spec = self._validator.admit(spec)
         origin, now = self._validator.starts_from(spec, planning=False), self._clock.now()
         self._validator.check_bundle(spec)  # last, because older clients upload the code when nothing else is wrong
-        spec, values = without_values(spec)
+        spec, values = split_secret_values(spec)
         job = new_job(self._new_id(), spec, now, origin=origin, chosen=chosen)
-        where = "" if origin is None else f"; starts {_from(origin)}"
+        where = "" if origin is None else f"; starts {_describe_origin(origin)}"
         is_latest = spec.start_from is not None and spec.start_from.step is None
         if is_latest and origin and origin.job_id and (source := self._queries.job(origin.job_id)):
             where += self._origins.explain_skipped(source)
         caveat = self._validator.caveat(spec)
-        event = Event(job.id, now, str(Reason.SUBMITTED), f"submitted as {job.name!r}{where}" + (f". {caveat}" if caveat else ""))
-        return self._add(equipped(job, None), event, idempotency_key, body_hash, self._secrets.seal(values), values)
+        event = JobEvent(job.id, now, str(Reason.SUBMITTED), f"submitted as {job.name!r}{where}" + (f". {caveat}" if caveat else ""))
+        return self._add(initialize_job(job, None), event, idempotency_key, body_hash, self._secrets.seal(values), values)
 
     def retry(
         self, ref: str, step: int | None = None, idempotency_key: str | None = None, changes: Mapping[str, Any] | None = None
@@ -107,21 +107,21 @@ class SubmissionService(OnBehalf):
         ``parent_deleted``, ``secrets_locked``, ``retry_is_active``, and the errors of ``submit`` for changed fields.
         """
         parent = self._jobs.job(ref)
-        check(Verb.RETRY, parent)
-        self._jobs.respect_suspension(parent, self._queries.suspending_operator(parent), Verb.RETRY)
+        require_verb_allowed(JobVerb.RETRY, parent)
+        self._jobs.respect_suspension(parent, self._queries.suspending_operator(parent), JobVerb.RETRY)
         spec = reopen_resources(parent.spec, parent.chosen)
-        spec, new = without_values(with_changes(spec, changes)) if changes else (spec, {})
-        chosen = open_fields(spec)
+        spec, new = split_secret_values(with_changes(spec, changes)) if changes else (spec, {})
+        chosen = list_unset_fields(spec)
         spec = spec.model_copy(update={"project": spec.project or parent.project})
         if not parent.chain.awaits and spec.after == parent.spec.after:  # they have ended, and may be deleted by now
             spec = spec.model_copy(update={"after": ()})
         spec = self._validator.admit(spec, new_storage=spec.checkpoint.storage != parent.spec.checkpoint.storage)
-        origin, now = self._origins.of_retry(parent, step), self._clock.now()
+        origin, now = self._origins.find_retry_origin(parent, step), self._clock.now()
         if spec.bundle != parent.spec.bundle or spec.study:
             self._validator.check_bundle(spec)
-        job = equipped(new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen), parent)
+        job = initialize_job(new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen), parent)
         job = replace(job, protection=parent.protection.for_retry())
-        where = "from zero" if origin is None else _from(origin)
+        where = "from zero" if origin is None else _describe_origin(origin)
         if origin is None and spec.restart.resume:
             where = "from the script's own checkpoint, if that job has left one"
         if job.set_state is not None and job.set_state.started:
@@ -129,28 +129,32 @@ class SubmissionService(OnBehalf):
         if step is None:
             where += self._origins.explain_skipped(parent)
         changed = f"; changed: {', '.join(sorted(changes))[:300]}" if changes else ""
-        event = Event(job.id, now, str(Reason.SUBMITTED), f"submitted as a retry of job {parent.id}; starts {where}{changed}")
-        request = dump(spec)
+        event = JobEvent(job.id, now, str(Reason.SUBMITTED), f"submitted as a retry of job {parent.id}; starts {where}{changed}")
+        request = dump_spec(spec)
         request["resources"] |= dict.fromkeys(reopen_resources(spec, chosen).resources.left_open)  # they change with the nodes
         asked = hashlib.sha256(json.dumps(["retry", parent.id, step, request], sort_keys=True).encode()).hexdigest()
         try:
             sealed = self._secrets.merge(parent, spec.secrets, new)
         except Locked as error:
-            raise Refused("secrets_locked", f"the secrets of job {parent.id} cannot be decrypted: {error}; submit a new job") from error
+            raise RefusedError(
+                "secrets_locked", f"the secrets of job {parent.id} cannot be decrypted: {error}; submit a new job"
+            ) from error
         return self._add(job, event, idempotency_key, asked, sealed, new)
 
     def retry_starts_from(self, parent: Job, step: int | None) -> Origin | None:
         """Return the checkpoint from which ``retry`` would start; None: from zero. Raises like ``retry``."""
-        check(Verb.RETRY, parent)
-        return self._origins.of_retry(parent, step)
+        require_verb_allowed(JobVerb.RETRY, parent)
+        return self._origins.find_retry_origin(parent, step)
 
-    def _add(self, job: Job, event: Event, key: str | None, asked: str, sealed: str | None, values: Mapping[str, str]) -> tuple[Job, bool]:
+    def _add(
+        self, job: Job, event: JobEvent, key: str | None, asked: str, sealed: str | None, values: Mapping[str, str]
+    ) -> tuple[Job, bool]:
         """Save a new job. ``asked``: hash of the request, without the ``values`` of its secrets."""
         warnings = self._validator.check_script(job.spec)
         by_path = self._validator.resolve_paths(job)
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
         key = key and (key if self.principal.token is None else f"{self.principal.user} {key}")  # keys have no spaces
-        for spec in with_rivals(job.spec):
+        for spec in with_compared_specs(job.spec):
             self._ownership.used_by(spec, job.project)
         if job.parent is not None:
             self._choose_user(job)  # now, because the parent shows who wrote the code, and it may be deleted soon
@@ -162,19 +166,19 @@ class SubmissionService(OnBehalf):
             same = created or self._secrets.same(saved.id, sealed)
         except Locked as error:
             text = f"an earlier request created this job, but its secrets cannot be compared with yours: {error}"
-            raise Refused("secrets_locked", text) from error
-        except Gone as error:
-            raise Refused("parent_deleted", f"{error}; submit a new job") from error
+            raise RefusedError("secrets_locked", text) from error
+        except SourceDeletedError as error:
+            raise RefusedError("parent_deleted", f"{error}; submit a new job") from error
         if not same and key is not None:
-            raise KeyReused(f"Idempotency-Key: {key!r} was already used with different secrets; use a new key for a new job")
+            raise KeyReusedError(f"Idempotency-Key: {key!r} was already used with different secrets; use a new key for a new job")
         if not same:
-            raise Refused(
+            raise RefusedError(
                 "retry_is_active", f"this retry already exists as job {saved.id}, but with different secrets; cancel that job first"
             )
         for warning in warnings if created else ():
-            self._jobs.note(saved, Event(saved.id, event.at, str(EventReason.SCRIPT_NOT_FOUND), warning))
+            self._jobs.note(saved, JobEvent(saved.id, event.at, str(EventReason.SCRIPT_NOT_FOUND), warning))
         for warning in masking_warnings(values) if created else ():
-            self._jobs.note(saved, Event(saved.id, event.at, str(EventReason.SECRET_NOT_MASKED), warning))
+            self._jobs.note(saved, JobEvent(saved.id, event.at, str(EventReason.SECRET_NOT_MASKED), warning))
             saved = self._jobs.job(saved.id)
         self.principal.audit(target=saved.id, project=saved.project, detail=event.message if created else "it exists already")
         if created:
@@ -185,7 +189,7 @@ class SubmissionService(OnBehalf):
         return saved, created
 
 
-def _from(origin: Origin) -> str:
+def _describe_origin(origin: Origin) -> str:
     return f"from the checkpoint of step {origin.step} of {origin.source}"
 
 

@@ -10,42 +10,42 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import DEFAULT_PROJECT
-from orchestrator.core.spec.errors import FieldError, InvalidSpec
-from orchestrator.core.spec.job_spec import JobSpec, without_values
+from orchestrator.core.spec.errors import FieldError, InvalidSpecError
+from orchestrator.core.spec.job_spec import JobSpec, split_secret_values
 from orchestrator.core.submission.missing_script import explain_missing, find_script
-from orchestrator.core.submission.references import DataReference, list_paths, with_rivals
+from orchestrator.core.submission.references import DataReference, list_paths, with_compared_specs
 from orchestrator.core.submission.spec_defaults import apply_defaults
-from orchestrator.errors import Refused
-from orchestrator.ports import Clock
-from orchestrator.principal import OnBehalf
-from orchestrator.services.accounts.ownership import Ownership
-from orchestrator.services.jobs.admission import admit
-from orchestrator.services.jobs.checkpoint_inventory import Inventory
+from orchestrator.errors import RefusedError
+from orchestrator.ports import WallClock
+from orchestrator.principal import ScopedService
+from orchestrator.services.accounts.ownership import OwnershipService
+from orchestrator.services.jobs.admission import admit_job
+from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from orchestrator.services.jobs.experiment_admission import with_members_checked, with_parents
-from orchestrator.services.jobs.experiments import most_cost
+from orchestrator.services.jobs.experiments import describe_max_cost
 from orchestrator.services.jobs.inputs import InputChecks
 from orchestrator.services.jobs.known_nodes import KnownNodes
 from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.results.costs import Costs
-from orchestrator.services.jobs.start_from import Origins, at_path
+from orchestrator.services.jobs.results.costs import CostService
+from orchestrator.services.jobs.start_from import OriginResolver, find_origin_at_path
 from workers.contract.messages import Origin
 
 
-class SpecValidator(OnBehalf):
+class SpecValidator(ScopedService):
     """Completes a spec, and refuses what cannot run or what the principal may not use.
 
     ``bundle_exists`` returns whether a bundle (sha256) was uploaded. ``bundle_files``: see
-    ``Bundles.list_files``. ``closed``: folders that only an admin's jobs may name.
+    ``BundleStore.list_files``. ``closed``: folders that only an admin's jobs may name.
     """
 
     def __init__(
         self,
         store: SqlStore,
-        clock: Clock,
+        clock: WallClock,
         *,
-        costs: Costs,
+        costs: CostService,
         stored: StoredCheckpoints,
-        inventory: Inventory,
+        inventory: InventoryUpdater,
         inputs: InputChecks,
         references: DataReferences,
         bundle_exists: Callable[[str], bool],
@@ -64,7 +64,7 @@ class SpecValidator(OnBehalf):
         self._bundle_url = bundle_url
         self._bundle_files = bundle_files
         self._closed = closed
-        self._ownership = Ownership(store.projects)
+        self._ownership = OwnershipService(store.projects)
         self._known_nodes = KnownNodes(store, clock)
 
     @property
@@ -72,8 +72,8 @@ class SpecValidator(OnBehalf):
         return self._store.queries(self.principal)
 
     @property
-    def _origins(self) -> Origins:
-        return Origins(self._queries, self._inventory)
+    def _origins(self) -> OriginResolver:
+        return OriginResolver(self._queries, self._inventory)
 
     def with_defaults(self, spec: JobSpec) -> JobSpec:
         """Return the spec with the values that the server chooses for today's nodes. Raises InvalidSpec."""
@@ -85,10 +85,10 @@ class SpecValidator(OnBehalf):
         Raises InvalidSpec, Refused ``storage_unusable``."""
         if spec.max_cost is not None and spec.study is None:
             self._costs.require_prices()
-        spec = admit(self.with_defaults(spec), self._store.projects.all(), self._queries, self._closed)
+        spec = admit_job(self.with_defaults(spec), self._store.projects.all(), self._queries, self._closed)
         if new_storage and spec.checkpoint.storage is not None and (problem := self._stored.unusable(spec.checkpoint.storage)):
-            raise Refused("storage_unusable", problem, "checkpoint.storage")
-        spec = self._inputs.resolved(with_parents(spec, self._queries), self._queries, self._ownership)
+            raise RefusedError("storage_unusable", problem, "checkpoint.storage")
+        spec = self._inputs.resolve_inputs(with_parents(spec, self._queries), self._queries, self._ownership)
         spec = with_members_checked(spec, partial(self.admit, new_storage=False), self._known_nodes)
         if new_storage:
             self._references.refuse_nested_storage(spec)
@@ -99,7 +99,7 @@ class SpecValidator(OnBehalf):
         spec = self.with_defaults(spec)
         if spec.study is None:
             return spec.caveat
-        cost = most_cost(without_values(self.admit(spec))[0], self._known_nodes, self._costs, self._clock.now())
+        cost = describe_max_cost(split_secret_values(self.admit(spec))[0], self._known_nodes, self._costs, self._clock.now())
         return ". ".join(filter(None, (cost, spec.caveat)))
 
     def check_before_storing(self, spec: JobSpec, files: list[str]) -> None:
@@ -112,7 +112,7 @@ class SpecValidator(OnBehalf):
 
         ``files``: the names in ``spec.bundle``, if that is not stored."""
         warnings = []
-        for each in with_rivals(self.admit(spec)) if spec.study else [spec]:
+        for each in with_compared_specs(self.admit(spec)) if spec.study else [spec]:
             script = find_script(each)
             if script is None:
                 continue
@@ -122,7 +122,7 @@ class SpecValidator(OnBehalf):
             if missing is None:
                 continue
             if missing.refuses:
-                raise InvalidSpec(FieldError("command", missing.message))
+                raise InvalidSpecError(FieldError("command", missing.message))
             warnings.append(missing.message)
         return warnings
 
@@ -139,14 +139,14 @@ class SpecValidator(OnBehalf):
         if wanted is None:
             return None
         projects = self._store.projects.all()
-        project = projects[admit(spec, projects, self._queries, self._closed).project or DEFAULT_PROJECT]
+        project = projects[admit_job(spec, projects, self._queries, self._closed).project or DEFAULT_PROJECT]
         if wanted.path is None:
             return self._origins.named(wanted, project.name)
         if wanted.in_working_dir:
             if planning and not (spec.bundle and self._has_bundle(spec.bundle)):
                 return None
             self.check_bundle(spec)
-        return at_path(spec, project, spec.bundle and self._bundle_url(spec.bundle), self._stored)
+        return find_origin_at_path(spec, project, spec.bundle and self._bundle_url(spec.bundle), self._stored)
 
     def resolve_paths(self, job: Job) -> set[DataReference]:
         """Return the references of a new job's paths. Raises InvalidSpec if their data is gone."""
@@ -155,8 +155,8 @@ class SpecValidator(OnBehalf):
             return set()
         references = self._references.resolve_paths(paths)
         # Look again: a job that was deleted since the first check has given no reference.
-        for spec in with_rivals(job.spec):
-            self._inputs.resolved(spec, self._queries, self._ownership)
+        for spec in with_compared_specs(job.spec):
+            self._inputs.resolve_inputs(spec, self._queries, self._ownership)
         if job.origin and not job.origin.job_id and job.spec.start_from and not job.spec.start_from.in_working_dir:
             self.starts_from(job.spec)
         return references
@@ -166,6 +166,6 @@ class SpecValidator(OnBehalf):
 
     def check_bundle(self, spec: JobSpec) -> None:
         """Raise Refused ``bundle_not_found`` unless the code is there for the principal to use."""
-        for bundle in (each.bundle for each in with_rivals(spec) if each.bundle and not self._has_bundle(each.bundle)):
+        for bundle in (each.bundle for each in with_compared_specs(spec) if each.bundle and not self._has_bundle(each.bundle)):
             text = f"{bundle} was not uploaded; PUT /api/v1/bundles/{bundle} first"
-            raise Refused("bundle_not_found", text, "bundle")
+            raise RefusedError("bundle_not_found", text, "bundle")

@@ -15,20 +15,20 @@ from contextlib import AbstractContextManager, contextmanager
 from orchestrator.adapters.db.repositories.notifications import SqlOutbox
 from orchestrator.core.access.permissions import ALL_PROJECTS
 from orchestrator.core.notifications.digests import plan_digests
-from orchestrator.core.notifications.receivers import GIVE_UP_S, SETTING, SETTING_EVENTS, Result, Target, service_of
+from orchestrator.core.notifications.receivers import GIVE_UP_S, SETTING, SETTING_EVENTS, DeliveryResult, NotificationReceiver, url_scheme
 from orchestrator.errors import LeaseLost, Unavailable
-from orchestrator.ports import Clock
-from orchestrator.services.notifications.receivers import Targets
-from workers.system.background import looping, start_thread
+from orchestrator.ports import WallClock
+from orchestrator.services.notifications.receivers import ReceiverService
+from workers.system.background import background_loop, start_thread
 
 _log = logging.getLogger(__name__)
 POLL_S, AFTER_ERROR_S = 2.0, 20.0
 
 
-class Courier:
+class NotificationDispatcher:
     """``fence`` returns this server's fence, or None if it does not lead."""
 
-    def __init__(self, outbox: SqlOutbox, targets: Targets, clock: Clock, fence: Callable[[], int | None]) -> None:
+    def __init__(self, outbox: SqlOutbox, targets: ReceiverService, clock: WallClock, fence: Callable[[], int | None]) -> None:
         self._outbox, self._targets, self._clock, self._fence = outbox, targets, clock, fence
         self._stopping = threading.Event()
         self._busy: dict[int | None, Future[None]] = {}  # by target
@@ -51,18 +51,20 @@ class Courier:
 
     def sending(self) -> AbstractContextManager[None]:
         """Send in threads until the context ends."""
-        return looping("courier", self._run, self._stopping.set, wait_s=0.0)
+        return background_loop("courier", self._run, self._stopping.set, wait_s=0.0)
 
-    def _setting(self) -> Target | None:
+    def _setting(self) -> NotificationReceiver | None:
         url = self._targets.webhook_url
-        return None if url is None else Target(SETTING, ALL_PROJECTS, SETTING_EVENTS, service_of(url), None, self._clock.now())
+        return (
+            None if url is None else NotificationReceiver(SETTING, ALL_PROJECTS, SETTING_EVENTS, url_scheme(url), None, self._clock.now())
+        )
 
     def _run(self) -> None:
         while not self._stopping.wait(POLL_S):
             with self._surviving():
                 self.once()
 
-    def _serve(self, target: Target, fence: int) -> None:
+    def _serve(self, target: NotificationReceiver, fence: int) -> None:
         """Send the target's notices until one must be repeated."""
         with self._surviving():
             digests, repeats = plan_digests(self._outbox.pending(target), target.health.heard, self._clock.now())
@@ -73,7 +75,7 @@ class Courier:
                 notice = digest.notice
                 if (now := self._clock.now()) - max(part.at for part in digest.parts) > GIVE_UP_S:
                     cause = target.health.error if target.health.failures else "a notice could not be sent for a day"
-                    result = Result(now, cause, is_final=True)
+                    result = DeliveryResult(now, cause, is_final=True)
                 else:
                     result = self._targets.send(target, notice)
                 self._outbox.save_result(target, digest, result, fence)

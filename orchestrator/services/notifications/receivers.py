@@ -11,53 +11,53 @@ from orchestrator.adapters import senders
 from orchestrator.adapters.db.repositories.notifications import SqlOutbox
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.access.permissions import ALL_PROJECTS
-from orchestrator.core.notifications.digests import Digest
-from orchestrator.core.notifications.messages import TEST, Notice
-from orchestrator.core.notifications.receivers import CLUSTER_EVENTS, SETTING, WEBHOOKS, Result, Target, service_of
-from orchestrator.errors import Locked, NotFound, Refused, Unavailable
-from orchestrator.ports import Clock
-from orchestrator.principal import OnBehalf
-from workers.system.background import Calls
+from orchestrator.core.notifications.digests import NotificationDigest
+from orchestrator.core.notifications.messages import TEST, Notification
+from orchestrator.core.notifications.receivers import CLUSTER_EVENTS, SETTING, WEBHOOKS, DeliveryResult, NotificationReceiver, url_scheme
+from orchestrator.errors import Locked, NotFoundError, RefusedError, Unavailable
+from orchestrator.ports import WallClock
+from orchestrator.principal import ScopedService
+from workers.system.background import BoundedExecutor
 
 SEND_S = 25.0  # for one notice; the client waits 30 s for the result of a test
 HANGING = 4  # calls to one target
 LOCKED = "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), or remove the target and add it again"
 
 
-class Targets(OnBehalf):
+class ReceiverService(ScopedService):
     """``webhook_url``: the setting. Every method can raise Unavailable, and those that take a name NotFound ``target_not_found``."""
 
-    def __init__(self, outbox: SqlOutbox, vault: FernetVault, clock: Clock, webhook_url: str | None) -> None:
+    def __init__(self, outbox: SqlOutbox, vault: FernetVault, clock: WallClock, webhook_url: str | None) -> None:
         self._outbox, self._vault, self._clock, self.webhook_url = outbox, vault, clock, webhook_url
-        self._calls: dict[int | None, Calls] = {}  # by target, so that one that hangs uses up no threads of others
+        self._calls: dict[int | None, BoundedExecutor] = {}  # by target, so that one that hangs uses up no threads of others
 
-    def all(self) -> list[Target]:
+    def all(self) -> list[NotificationReceiver]:
         return self._outbox.targets()
 
     def waiting(self) -> dict[int | None, int]:
         """Return by target id how many notices wait, if any do."""
         return self._outbox.waiting()
 
-    def add(self, name: str, project: str, url: str, events: Sequence[str]) -> tuple[Target, str | None]:
+    def add(self, name: str, project: str, url: str, events: Sequence[str]) -> tuple[NotificationReceiver, str | None]:
         """Add a target. Return it, and its signing secret if it is a webhook. Raises Refused."""
         self.principal.audit(target=name, project=project)
         if name == SETTING:
-            raise Refused("bad_target", f"{SETTING} stands for the server's setting; choose another name", "name")
+            raise RefusedError("bad_target", f"{SETTING} stands for the server's setting; choose another name", "name")
         try:
             senders.check_url(url)
-        except senders.NotSent as error:
-            raise Refused("bad_target", str(error), "url") from None
-        secret = f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}" if service_of(url) in WEBHOOKS else None
+        except senders.DeliveryError as error:
+            raise RefusedError("bad_target", str(error), "url") from None
+        secret = f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}" if url_scheme(url) in WEBHOOKS else None
         try:
             sealed = self._vault.seal({"url": url} | ({"secret": secret} if secret else {}))
         except Locked as error:
             raise Unavailable(f"the URL cannot be encrypted: {error}") from error
-        target = Target(name, project, (), service_of(url), sealed, self._clock.now(), created_with=self.principal.token_id)
+        target = NotificationReceiver(name, project, (), url_scheme(url), sealed, self._clock.now(), created_with=self.principal.token_id)
         target = self._with_events(target, events)
         self._outbox.add_target(target)
         return target, secret
 
-    def change(self, name: str, events: Sequence[str]) -> Target:
+    def change(self, name: str, events: Sequence[str]) -> NotificationReceiver:
         """Replace the events of a target. Raises Refused."""
         target = self._with_events(self._changeable(name), events)
         self._outbox.save_events(target)
@@ -68,54 +68,60 @@ class Targets(OnBehalf):
         self._calls.pop(self._changeable(name).id, None)
         self._outbox.remove_target(name)
 
-    def test(self, name: str) -> Result:
+    def test(self, name: str) -> DeliveryResult:
         """Send a test notice from this server, ahead of those that wait. A success ends the pause before the next retry."""
         target = self._one(name)
         project = None if target.project == ALL_PROJECTS else target.project
-        notice = Notice(self._clock.now(), TEST, f"This is a test of the target {name}, sent by {self.principal.actor}.", project=project)
+        notice = Notification(
+            self._clock.now(), TEST, f"This is a test of the target {name}, sent by {self.principal.actor}.", project=project
+        )
         result = replace(self.send(target, notice), is_final=False)
-        self._outbox.save_result(target, Digest(notice), result, None)
+        self._outbox.save_result(target, NotificationDigest(notice), result, None)
         self.principal.audit(detail=result.error or "sent")
         return result
 
-    def send(self, target: Target, notice: Notice) -> Result:
+    def send(self, target: NotificationReceiver, notice: Notification) -> DeliveryResult:
         """Try once to send a notice, for at most SEND_S."""
         try:
             url, secret = self._secrets_of(target)
-            self._calls.setdefault(target.id, Calls(HANGING)).wait(senders.send, notice, url, secret, limit_s=SEND_S)
-        except senders.NotSent as error:
-            return Result(self._clock.now(), str(error), error.is_final)
+            self._calls.setdefault(target.id, BoundedExecutor(HANGING)).wait(senders.send_notification, notice, url, secret, limit_s=SEND_S)
+        except senders.DeliveryError as error:
+            return DeliveryResult(self._clock.now(), str(error), error.is_final)
         except TimeoutError:
-            return Result(self._clock.now(), f"the receiver did not finish its answer within {SEND_S:g} s")
-        return Result(self._clock.now())
+            return DeliveryResult(self._clock.now(), f"the receiver did not finish its answer within {SEND_S:g} s")
+        return DeliveryResult(self._clock.now())
 
-    def _secrets_of(self, target: Target) -> tuple[str, str | None]:
+    def _secrets_of(self, target: NotificationReceiver) -> tuple[str, str | None]:
         if target.sealed is None:
             if self.webhook_url is None:
-                raise senders.NotSent("this server lacks KEEPSTEP_WEBHOOK_URL; set it on every server")
+                raise senders.DeliveryError("this server lacks KEEPSTEP_WEBHOOK_URL; set it on every server")
             return self.webhook_url, None
         try:
             values = self._vault.open(target.sealed)
         except Locked as error:
-            raise senders.NotSent(f"its secrets cannot be decrypted: {error}; {LOCKED}") from None
+            raise senders.DeliveryError(f"its secrets cannot be decrypted: {error}; {LOCKED}") from None
         return values["url"], values.get("secret")
 
-    def _one(self, name: str) -> Target:
+    def _one(self, name: str) -> NotificationReceiver:
         target = next((target for target in self.all() if target.name == name), None)
         if target is None:
-            raise NotFound("target_not_found", f"target {name!r} does not exist; see `keepstep target list`")
+            raise NotFoundError("target_not_found", f"target {name!r} does not exist; see `keepstep target list`")
         self.principal.audit(project=target.project)
         return target
 
-    def _changeable(self, name: str) -> Target:
+    def _changeable(self, name: str) -> NotificationReceiver:
         target = self._one(name)
         if name == SETTING:
-            raise Refused("target_is_setting", f"{SETTING} is a setting; to end it, remove KEEPSTEP_WEBHOOK_URL and restart the servers")
+            raise RefusedError(
+                "target_is_setting", f"{SETTING} is a setting; to end it, remove KEEPSTEP_WEBHOOK_URL and restart the servers"
+            )
         return target
 
-    def _with_events(self, target: Target, events: Sequence[str]) -> Target:
+    def _with_events(self, target: NotificationReceiver, events: Sequence[str]) -> NotificationReceiver:
         if target.project != ALL_PROJECTS and (never := [event for event in events if event in CLUSTER_EVENTS]):
-            raise Refused("bad_target", f"{never[0]} is about the whole cluster; remove it, or use a target for the project *", "events")
+            raise RefusedError(
+                "bad_target", f"{never[0]} is about the whole cluster; remove it, or use a target for the project *", "events"
+            )
         chosen = tuple(dict.fromkeys(map(str, events)))
         self.principal.audit(detail=f"service = {target.service}, events = {', '.join(chosen) or 'all'}")
         return replace(target, events=chosen)

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from keepstep.accelerators import error_texts as texts
-from keepstep.accelerators.error_texts import Fault
+from keepstep.accelerators.error_texts import GpuFault
 from tests.accelerators.gpu_jobs import build_driver, ends_of
 from workers.policy.diagnosis.gpu_faults import MEANINGS
-from workers.policy.diagnosis.verdict import judge, secondary
+from workers.policy.diagnosis.verdict import is_secondary_failure, judge_failure
 
 PACKAGES = Path(find_spec("torch").origin).parents[1]
 FAILING = """
@@ -62,7 +62,7 @@ def file_of(pattern: str) -> Path:
     [(texts.CUDA, "libcudart.so*", "cudaGetErrorString"), (texts.NCCL, "libnccl.so*", "ncclGetErrorString")],
     ids=["CUDA", "NCCL"],
 )
-def test_the_texts_are_those_of_the_library(source: texts.Source, library: str, function: str) -> None:
+def test_the_texts_are_those_of_the_library(source: texts.ErrorTextSource, library: str, function: str) -> None:
     describe = getattr(ctypes.CDLL(file_of(f"nvidia/*/lib/{library}")), function)
     describe.restype = ctypes.c_char_p
     assert [row for row in source.texts if not describe(row.code).decode().startswith(row.text)] == []
@@ -71,7 +71,7 @@ def test_the_texts_are_those_of_the_library(source: texts.Source, library: str, 
 def test_the_other_texts_are_those_of_the_header_and_of_pytorch() -> None:
     header = file_of("nvidia/*/include/cuda.h").read_text(errors="replace")
     assert [row for row in texts.CUDA_DRIVER.texts if f"{row.text} " not in header] == []
-    of_torch = [row.text for row in texts.PROCESS_GROUP.texts if row.fault is not Fault.USER] + list(texts.CUDA_ABORTS[:2])
+    of_torch = [row.text for row in texts.PROCESS_GROUP.texts if row.fault is not GpuFault.USER] + list(texts.CUDA_ABORTS[:2])
     with file_of("torch/lib/libtorch_cuda.so").open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as library:
         assert [text for text in of_torch if library.find(text.encode()) < 0] == []
 
@@ -90,17 +90,17 @@ def test_each_code_gets_its_class(tmp_path: Path, pending: bool) -> None:
     env |= {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1", "TORCH_NCCL_DUMP_ON_TIMEOUT": "0", "TORCH_FR_BUFFER_SIZE": "0"}
     ends = ends_of(FAILING, tmp_path, len(cases), framework="pytorch", strategy="ddp", env=env)
     for (_, row), end in zip(cases, ends, strict=True):
-        verdict = judge([end])
+        verdict = judge_failure([end])
         assert (verdict.kind, verdict.cause, verdict.signal) == (*MEANINGS[row.fault][:2], 6 if pending else None), verdict
         assert (row.text in verdict.evidence, row.text in verdict.excerpt) == (True, True), verdict
-        assert secondary(end) == (row.fault in (Fault.LOST_PEER, Fault.TIMEOUT))
+        assert is_secondary_failure(end) == (row.fault in (GpuFault.LOST_PEER, GpuFault.TIMEOUT))
 
 
 @pytest.mark.usefixtures("node")
 def test_cuda_cannot_start(tmp_path: Path) -> None:
     env = {"DRIVER": build_driver(tmp_path)["LD_LIBRARY_PATH"]}
     *failed, with_own_gpu = ends_of(STARTING, tmp_path, 4, framework="pytorch", strategy="ddp", env=env)
-    with_keepstep, without, too_new = (judge([end]) for end in failed)
+    with_keepstep, without, too_new = (judge_failure([end]) for end in failed)
     assert (with_keepstep.cause, without.cause, too_new.kind, with_own_gpu.exit_code) == ("hardware", "hardware", "user_error", 0)
     assert "802: system not yet initialized" in without.evidence
     assert "driver on your system is too old" in too_new.excerpt

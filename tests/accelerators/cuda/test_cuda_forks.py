@@ -18,12 +18,12 @@ from transformers import Trainer
 """
 BEFORE_AND_AFTER = """
 import ctypes, sys
-from keepstep.launcher.launcher import preload
-from keepstep.launcher.preload.started_device import started_device
-assert preload(sys.argv[1]) is None
-print(started_device(), ctypes.c_long.in_dll(ctypes.CDLL("libcuda.so.1"), "fake_started_by").value)
+from keepstep.launcher.launcher import preload_framework
+from keepstep.launcher.preload.started_device import find_started_device
+assert preload_framework(sys.argv[1]) is None
+print(find_started_device(), ctypes.c_long.in_dll(ctypes.CDLL("libcuda.so.1"), "fake_started_by").value)
 exec(sys.argv[2])
-print(started_device())
+print(find_started_device())
 """
 
 
@@ -66,7 +66,7 @@ def test_a_site_hook_that_starts_cuda_ends_the_warm_launcher(tmp_path: Path, mon
 @pytest.mark.parametrize(
     ("framework", "starts", "found"),
     [
-        ("jax", "import flax, optax, jax; assert not started_device(); jax.devices()", "JAX's devices"),
+        ("jax", "import flax, optax, jax; assert not find_started_device(); jax.devices()", "JAX's devices"),
         ("tensorflow", "import tensorflow as tf; tf.config.list_physical_devices()", "the GPU driver"),  # its wheel calls cuInit
     ],
 )

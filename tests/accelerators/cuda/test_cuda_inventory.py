@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from api.cli.gpu_doctor.checks import Gpu
+from api.cli.gpu_doctor.checks import DetectedGpu
 from api.cli.gpu_doctor.machine import find_gpus
 
 
@@ -12,7 +12,7 @@ def test_it_finds_versions_and_the_visible_gpus(stand_in: dict[str, str], monkey
     for name, value in (stand_in | {"CUDA_VISIBLE_DEVICES": "3,1"}).items():
         monkeypatch.setenv(name, value)
     found, gpus = find_gpus()
-    assert gpus == [Gpu(name, "Stand-in H100", 80 << 30, in_use=False) for name in "31"]
+    assert gpus == [DetectedGpu(name, "Stand-in H100", 80 << 30, in_use=False) for name in "31"]
     assert all(found["versions"][name][0].isdigit() for name in ("torch", "CUDA", "NCCL"))
 
 

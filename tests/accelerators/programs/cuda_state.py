@@ -3,8 +3,8 @@
 import torch
 
 import keepstep
-from keepstep.dataloading.random_draws import global_generators, has_drawn
-from keepstep.integrations.trainers.attribute_tracking import Attributes
+from keepstep.dataloading.random_draws import global_generator_states, has_drawn
+from keepstep.integrations.trainers.attribute_tracking import AttributeTracker
 
 run = keepstep.start()
 weights = torch.nn.ParameterList(torch.zeros(1 << 18, device=run.device) for _ in range(8))
@@ -44,15 +44,15 @@ torch.cuda.empty_cache()
 torch.cuda.set_per_process_memory_fraction((torch.cuda.memory_reserved() + (30 << 20)) / torch.cuda.mem_get_info()[1])
 noise, callback, before, memory = torch.Generator(run.device), Callback(), addresses(), torch.cuda.memory_allocated()
 torch.cuda.reset_peak_memory_stats()
-attributes = Attributes({"callback": callback}, {}, print)
+attributes = AttributeTracker({"callback": callback}, {}, print)
 run.restore(weights=weights, optimizer=optimizer, noise=noise, attributes=attributes, tree=tree, buffer=Buffer())
 print(f"in_place= {addresses() == before}")
 print(f"extra_bytes= {torch.cuda.max_memory_allocated() - memory}")
 print(f"restored= {offsets()}")
-callback.noise, generators = callback.noise or torch.Generator(run.device), global_generators()
+callback.noise, generators = callback.noise or torch.Generator(run.device), global_generator_states()
 for generator in (None, noise, callback.noise):
     torch.rand(8, device=run.device, generator=generator)
-print(f"drew= {has_drawn(generators, global_generators())}")
+print(f"drew= {has_drawn(generators, global_generator_states())}")
 optimizer.step()
 run.step()
 print(f"saved= {offsets()}")

@@ -5,7 +5,7 @@ import sys
 import torch
 
 import keepstep
-from keepstep.integrations.trainers.attribute_tracking import Attributes
+from keepstep.integrations.trainers.attribute_tracking import AttributeTracker
 
 run = keepstep.start()
 device, model = run.device, torch.nn.Sequential()
@@ -24,7 +24,7 @@ class Callback:
 
 callback = Callback()
 addresses = [callback.total.data_ptr(), *(metric.sum_value.data_ptr() for metric in model[:1])]
-run.restore(model=model, attributes=Attributes({"callback": callback}, {}, lambda *warning: print(f"warning= {warning}")))
+run.restore(model=model, attributes=AttributeTracker({"callback": callback}, {}, lambda *warning: print(f"warning= {warning}")))
 print(f"in_place= {addresses == [callback.total.data_ptr(), *(metric.sum_value.data_ptr() for metric in model[:1])]}")
 value = torch.ones(2, device=device)
 callback.total += value

@@ -3,7 +3,7 @@
 import torch
 
 import keepstep
-from keepstep.dataloading.random_draws import global_generators, has_drawn
+from keepstep.dataloading.random_draws import global_generator_states, has_drawn
 from tests.accelerators.subclasses import LowBitMomentum
 
 run = keepstep.start()
@@ -13,9 +13,9 @@ saved, forgotten = {"mean": torch.zeros(4, device=run.device)}, torch.zeros(4, d
 saved["bytes"] = torch.zeros(len(draw.get_state()), dtype=torch.uint8, device=run.device)  # looks like a generator's state
 run.restore(model=model, optimizer=optimizer, saved=saved)
 while run.steps < 3:
-    before = global_generators()
+    before = global_generator_states()
     batch = torch.randn(2, 4, device=run.device) + forgotten
-    print(f"drew= {has_drawn(before, global_generators())}")
+    print(f"drew= {has_drawn(before, global_generator_states())}")
     with torch.autocast(run.device.type, torch.bfloat16):
         output = model(batch + torch.rand((), generator=draw))
     print(f"dtype= {output.dtype}")

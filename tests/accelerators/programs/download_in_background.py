@@ -14,9 +14,9 @@ from torch import nn
 
 import keepstep
 from keepstep.protocol.status_page import StatusPage
-from keepstep.snapshot.async_copy.tensor_probe import Probe
-from keepstep.snapshot.formats.slots import holdings
-from keepstep.snapshot.transfer.device_to_host import SideDownload
+from keepstep.snapshot.async_copy.tensor_probe import TensorProbe
+from keepstep.snapshot.formats.slots import list_snapshots
+from keepstep.snapshot.transfer.device_to_host import SideStreamCopy
 from tests.accelerators.counters import count
 from tests.keepstep.restored import read_snapshot
 
@@ -24,9 +24,9 @@ run, shm = keepstep.start(), Path(os.environ["KEEPSTEP_SHM"])
 if simulated := sys.modules.get("simulated_device"):
     simulated.is_slow = True  # no copy arrives before the update is queued
 else:
-    Probe.first_difference = lambda *_: None  # without kernels, a reading holds random bytes
+    TensorProbe.first_difference = lambda *_: None  # without kernels, a reading holds random bytes
 if "unguarded" in sys.argv:
-    SideDownload.hold_current_stream = lambda _: None
+    SideStreamCopy.hold_current_stream = lambda _: None
 size = 200 if "frozen" in sys.argv else 2
 weights = nn.ParameterDict({"trained": torch.rand(200, 200), "frozen": nn.Parameter(torch.rand(size, size), requires_grad=False)})
 weights.register_buffer("seen", torch.zeros(3))
@@ -55,8 +55,8 @@ def train():
 
 
 def check(step, values):
-    run._session.snapshots.land()
-    if any(one.step == step and one.valid for one in holdings(shm, [0], verify=True)):
+    run._session.snapshots.wait_for_copy()
+    if any(one.step == step and one.valid for one in list_snapshots(shm, [0], verify=True)):
         saved = read_snapshot(shm, 0, [0], step)
         found = saved.shared["model"] | saved.own["parts"]["model"]
         assert all(torch.equal(found[name], value) for name, value in values.items()), step

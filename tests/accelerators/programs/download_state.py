@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 
 import keepstep
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.formats.slots import list_snapshots
 from tests.accelerators.counters import count, is_locked, switch
 from tests.keepstep.restored import read_snapshot
 
@@ -30,7 +30,7 @@ def step(size):
     before = count("syncs")
     run.step(state=state | host)
     print("waits=", count("syncs") - before)
-    assert all(one.valid for one in holdings(shm, [0], verify=True))
+    assert all(one.valid for one in list_snapshots(shm, [0], verify=True))
     saved = read_snapshot(shm, 0, [0], run.steps).own["parts"]["state"]
     assert all(torch.equal(saved[name], value) for name, value in (values | {"host": host["host"]}).items())
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import torch
 
 import keepstep
-from keepstep.snapshot.formats.slots import HEADER, holdings, open_slot, slot_path
+from keepstep.snapshot.formats.slots import HEADER, list_snapshots, open_slot, slot_path
 from tests.accelerators.counters import count
 
 run, shm = keepstep.start(), Path(os.environ["KEEPSTEP_SHM"])
@@ -28,7 +28,7 @@ for step in range(1, 11):
         background.flight.join()
     downloads.append((count("pinned_bytes") - before) // base.nbytes)
     if step != 6:
-        assert {one.step: one.valid for one in holdings(shm, [0], verify=True)}[step]
+        assert {one.step: one.valid for one in list_snapshots(shm, [0], verify=True)}[step]
         with open_slot(shm, 0, step) as slot:
             assert slot.shared.arrays["shared/model/base"] == base.numpy().tobytes(), step
 print("downloads=", *downloads)

@@ -6,7 +6,7 @@ from pathlib import Path
 import torch
 
 import keepstep
-from keepstep.snapshot.formats.slots import HEADER, holdings, slot_path
+from keepstep.snapshot.formats.slots import HEADER, list_snapshots, slot_path
 from tests.accelerators.counters import count
 from tests.keepstep.restored import read_snapshot
 
@@ -27,7 +27,7 @@ for step in range(1, 11):
     run.step(state=state)
     downloads.append((count("pinned_bytes") - before[0]) // values["0"].nbytes)
     waits.append(count("syncs") - before[1])
-    assert {one.step: one.valid for one in holdings(shm, [0], verify=True)}[step]
+    assert {one.step: one.valid for one in list_snapshots(shm, [0], verify=True)}[step]
     saved = read_snapshot(shm, 0, [0], step).own["parts"]["state"]
     assert all(torch.equal(saved[name], value) for name, value in values.items()), step
 print("downloads=", *downloads)

@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import keepstep
-from keepstep.state.in_place import leaves
+from keepstep.state.in_place import iter_leaves
 from tests.accelerators.subclasses import LowBitMomentum, Quantized, Wrapped
 
 KILL_AT, STEPS = 3, 5
@@ -28,7 +28,7 @@ def plain(tensor):
 
 
 def tensors(tree):
-    return [plain(leaf) for _, leaf in leaves(tree) if torch.is_tensor(leaf)]
+    return [plain(leaf) for _, leaf in iter_leaves(tree) if torch.is_tensor(leaf)]
 
 
 class Average:

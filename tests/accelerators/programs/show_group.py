@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 import keepstep
 from keepstep.accelerators.torch_build import accelerator_type
-from keepstep.frameworks.pytorch.distributed.flight_recorder import summarize
+from keepstep.frameworks.pytorch.distributed.flight_recorder import summarize_dumps
 
 device = torch.device(accelerator_type() or "cpu")
 groups = {}
@@ -24,7 +24,7 @@ if device.type != "sim":
     for name, group in groups.items():
         print(f"{name}= {group._get_backend(device).options._timeout}")
 if sys.argv[1] == "keepstep":
-    print(f"entered= {sorted(summarize([json.loads(torch._C._distributed_c10d._dump_fr_trace_json())])['entered'])}")
+    print(f"entered= {sorted(summarize_dumps([json.loads(torch._C._distributed_c10d._dump_fr_trace_json())])['entered'])}")
     total = torch.tensor([run.rank + 1])
     dist.all_reduce(total)
     print(f"sum= {total.item()}")

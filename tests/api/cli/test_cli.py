@@ -213,7 +213,7 @@ def test_names_that_occur_twice_in_a_file(tmp_path: Path, text: str, fields: lis
     path.write_text(text)
     notices: list[str] = []
     try:
-        reader.read(path)
+        reader.read_job_file(path)
     except BadInput as error:
         notices.extend(error.lines)
     assert notices == [f"{field}: is given twice; remove one" for field in fields]

@@ -12,7 +12,7 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 from keepstep.cli.main import app
-from keepstep.cli.output.layout import Table, wrapped
+from keepstep.cli.output.layout import TableLayout, wrap_text
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.core.model.states import JobState
 from tests.api.awkward_texts import PROSE
@@ -85,15 +85,15 @@ def test_help_fits(command: list[str]) -> None:
 
 def test_a_word_that_is_longer_than_the_line_stays_whole() -> None:
     path = "/" + "x" * 50
-    assert wrapped(f"see {path} now", 20, indent=2) == ["see", f"  {path}", "  now"]
-    assert wrapped("run `a b c d e f` now", 12) == ["run", "`a b c d e f`", "now"]
-    assert wrapped("one\ntwo three", None) == ["one", "two three"]
+    assert wrap_text(f"see {path} now", 20, indent=2) == ["see", f"  {path}", "  now"]
+    assert wrap_text("run `a b c d e f` now", 12) == ["run", "`a b c d e f`", "now"]
+    assert wrap_text("one\ntwo three", None) == ["one", "two three"]
 
 
 def test_columns_that_do_not_fit_follow_below() -> None:
-    grid = Table(["ID", "NAME", "SAYS"], [["a" * 10, "b" * 30, "c d"]], 30, cut=["NAME"])
+    grid = TableLayout(["ID", "NAME", "SAYS"], [["a" * 10, "b" * 30, "c d"]], 30, cut=["NAME"])
     assert ["".join(line).rstrip() for line in grid.lines(["a" * 10, "b" * 30, "c d"])] == [f"{'a' * 10}  {'b' * 11}…  c d"]
-    grid = Table(["ID", "NAME", "SAYS"], [["a" * 10, "b" * 16, "c d"]], 30)
+    grid = TableLayout(["ID", "NAME", "SAYS"], [["a" * 10, "b" * 16, "c d"]], 30)
     assert ["".join(line).rstrip() for line in grid.lines(["a" * 10, "b" * 16, "c d"])] == [f"{'a' * 10}  {'b' * 16}", "    c d"]
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.adapters.ray.cluster import cluster_record, cluster_starter
-from orchestrator.adapters.ray.driver.client import ClusterAddress, Driver
+from orchestrator.adapters.ray.driver.client import ClusterAddress, DriverClient
 from orchestrator.errors import Unavailable
 from tests.api.conftest import Running
 from tests.cluster.conftest import KEEPSTEP
@@ -67,13 +67,13 @@ def test_the_server(trapped: Path, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_process_that_speaks_to_ray(trapped: Path, tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match=r"cannot connect to 127\.0\.0\.1:1"):
-        Driver(ClusterAddress("127.0.0.1:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
+        DriverClient(ClusterAddress("127.0.0.1:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
 
 
 @pytest.mark.slow
 def test_the_program_that_starts_ray(tmp_path: Path) -> None:
     """It has nothing to start here."""
-    cluster = cluster_record.Cluster("aa11", "127.0.0.1:1", "t", str(lay_traps(tmp_path / "temporary")), 0)
+    cluster = cluster_record.ClusterRecord("aa11", "127.0.0.1:1", "t", str(lay_traps(tmp_path / "temporary")), 0)
     with cluster_starter.begin_nodes(tmp_path, cluster, []) as starter:
         answer, _ = starter.communicate(timeout=60)
     assert (starter.returncode, json.loads(answer or "{}")) == (0, {"address": "127.0.0.1:1"}), (tmp_path / "cluster.log").read_text()

@@ -22,14 +22,14 @@ from keepstep.client.discovery import ServerRecord, store_login
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.repositories.nodes import SqlNodes
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray.cluster.network_node import Machine
+from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.access.permissions import UserRole
 from orchestrator.core.model.projects import Project
-from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
-from orchestrator.maintenance import database, upgrade_database
-from orchestrator.services.accounts.users import Users
-from orchestrator.settings import Settings, access_token, load, secrets_keys
+from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
+from orchestrator.maintenance import open_database, upgrade_database
+from orchestrator.services.accounts.users import UserService
+from orchestrator.settings import ServerSettings, access_token, load_server_settings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
 from tests.api.conftest import Running
 from tests.orchestrator.adapters.db.values import new_job, submitted
@@ -39,11 +39,11 @@ from workers.system.clock import SteadyClock
 
 
 @pytest.fixture
-def settings(tmp_path: Path) -> Settings:
+def settings(tmp_path: Path) -> ServerSettings:
     """Settings of a server that has run before, with a free port."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    made = load(tmp_path / "state", port=port)
+    made = load_server_settings(tmp_path / "state", port=port)
     upgrade_database(made)
     access_token(made)
     Path(made.storage).mkdir()
@@ -57,14 +57,14 @@ def busy(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
         yield taken.getsockname()[1]
 
 
-def problems(settings: Settings) -> dict[str, str]:
-    found = doctor.examine(settings)
+def problems(settings: ServerSettings) -> dict[str, str]:
+    found = doctor.examine_server(settings)
     assert [f.name for f in found] == list(doctor.CHECKS)
     assert all((f.remedy is None) == f.ok for f in found)
     return {f.name: f.detail for f in found if not f.ok and f.name not in ("open files", "shared memory")}  # those are the machine's
 
 
-def test_a_healthy_installation_has_no_problems_and_stays_unchanged(settings: Settings) -> None:
+def test_a_healthy_installation_has_no_problems_and_stays_unchanged(settings: ServerSettings) -> None:
     before = sorted(settings.state_dir.rglob("*"))
     assert problems(settings) == {}
     assert [path for path in sorted(settings.state_dir.rglob("*")) if path.name not in ("keepstep.db-wal", "keepstep.db-shm")] == [
@@ -75,16 +75,16 @@ def test_a_healthy_installation_has_no_problems_and_stays_unchanged(settings: Se
 def test_before_the_first_start_nothing_is_missing_and_nothing_is_made(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    assert problems(load(tmp_path / "new", port=port)) == {}
+    assert problems(load_server_settings(tmp_path / "new", port=port)) == {}
     assert not (tmp_path / "new").exists()
 
 
-def test_a_token_that_others_can_read(settings: Settings) -> None:
+def test_a_token_that_others_can_read(settings: ServerSettings) -> None:
     (settings.state_dir / "token").chmod(0o644)
     assert "other users can read" in problems(settings)["state folder"]
 
 
-def test_secrets_that_no_key_opens(settings: Settings) -> None:
+def test_secrets_that_no_key_opens(settings: ServerSettings) -> None:
     engine = open_engine(settings.database_url)
     sealed = FernetVault(lambda make: secrets_keys(settings, make)).seal({"TOKEN": "hunter2hunter2"})
     job = new_job(1)
@@ -101,38 +101,41 @@ def test_secrets_that_no_key_opens(settings: Settings) -> None:
     assert "key 1 must be" in problems(settings)["secrets"]
 
 
-def test_a_port_that_another_program_holds(settings: Settings, busy: int) -> None:
-    assert set(problems(load(settings.state_dir, port=busy))) == {"port"}
+def test_a_port_that_another_program_holds(settings: ServerSettings, busy: int) -> None:
+    assert set(problems(load_server_settings(settings.state_dir, port=busy))) == {"port"}
 
 
-def test_a_file_that_is_not_a_database(settings: Settings) -> None:
+def test_a_file_that_is_not_a_database(settings: ServerSettings) -> None:
     (settings.state_dir / "keepstep.db").write_bytes(b"not a database at all" * 99)
     assert "not a database" in problems(settings)["database"]
 
 
-def test_an_old_schema(settings: Settings) -> None:
+def test_an_old_schema(settings: ServerSettings) -> None:
     (settings.state_dir / "keepstep.db").unlink()
     (settings.state_dir / "keepstep.db").touch()
     assert "lacks revisions 0001" in problems(settings)["database"]
 
 
-def test_a_cluster_that_does_not_answer(settings: Settings, busy: int) -> None:
+def test_a_cluster_that_does_not_answer(settings: ServerSettings, busy: int) -> None:
     with socket.create_server(("127.0.0.1", 0)) as gone:
         port = gone.getsockname()[1]
-    assert "cannot connect to" in problems(load(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{port}"))["cluster"]
-    assert problems(load(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{busy}")) == {}
+    assert (
+        "cannot connect to"
+        in problems(load_server_settings(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{port}"))["cluster"]
+    )
+    assert problems(load_server_settings(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{busy}")) == {}
     for refused in (f"ray://127.0.0.1:{busy}", "127.0.0.1"):  # as by the server
-        assert "cannot connect to" in problems(load(settings.state_dir, port=settings.port, ray_address=refused))["cluster"]
+        assert "cannot connect to" in problems(load_server_settings(settings.state_dir, port=settings.port, ray_address=refused))["cluster"]
 
 
-def test_a_storage_that_is_a_file(settings: Settings, tmp_path: Path) -> None:
+def test_a_storage_that_is_a_file(settings: ServerSettings, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    assert set(problems(load(settings.state_dir, port=settings.port, storage=str(tmp_path / "file")))) == {"storage"}
+    assert set(problems(load_server_settings(settings.state_dir, port=settings.port, storage=str(tmp_path / "file")))) == {"storage"}
 
 
-def test_little_shared_memory(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_little_shared_memory(settings: ServerSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.health.admission.MIN_SHM", 1 << 60)
-    found = next(f for f in doctor.examine(settings) if f.name == "shared memory")
+    found = next(f for f in doctor.examine_server(settings) if f.name == "shared memory")
     assert found.remedy is not None
     assert "--shm-size" in found.remedy
 
@@ -143,7 +146,7 @@ def announce(folder: Path, address: str) -> None:
 
 def test_a_server_that_runs(server: Running) -> None:
     port = int(server.address.rsplit(":", 1)[1])
-    settings = load(server.state_dir, port=port)
+    settings = load_server_settings(server.state_dir, port=port)
     announce(server.state_dir, server.address)
     assert problems(settings)["server"].endswith("the reconciler has not finished its first pass")
     server.control.reconciler.once()
@@ -152,7 +155,7 @@ def test_a_server_that_runs(server: Running) -> None:
     assert "does not answer" in problems(settings)["server"]
 
 
-def test_the_exit_code_shows_the_result(settings: Settings) -> None:
+def test_the_exit_code_shows_the_result(settings: ServerSettings) -> None:
     runner = CliRunner()
     arguments = ["doctor", "--json", "--state-dir", str(settings.state_dir)]
     (settings.state_dir / "token").chmod(0o644)
@@ -165,9 +168,9 @@ def test_the_exit_code_shows_the_result(settings: Settings) -> None:
     assert "state folder: run `chmod 600" in plain.stderr
 
 
-def test_jobs_that_are_not_kept_apart_are_a_problem_once_a_user_may_submit(settings: Settings) -> None:
+def test_jobs_that_are_not_kept_apart_are_a_problem_once_a_user_may_submit(settings: ServerSettings) -> None:
     store = SqlStore(engine := open_engine(settings.database_url))
-    users = Users(store.people, SteadyClock())
+    users = UserService(store.people, SteadyClock())
     users.add("vic", UserRole.VIEWER, (), 1)
     assert problems(settings) == {}
     users.add("ann", UserRole.SUBMITTER, (), 1)
@@ -175,16 +178,19 @@ def test_jobs_that_are_not_kept_apart_are_a_problem_once_a_user_may_submit(setti
     assert "Jobs of project default" in problems(settings)["isolation"]
 
 
-def test_unix_users_need_a_cluster_with_tls(settings: Settings, busy: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.maintenance.people", lambda _: ([Project("vision", unix_user="bin")], []))
+def test_unix_users_need_a_cluster_with_tls(settings: ServerSettings, busy: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("orchestrator.maintenance.read_accounts", lambda _: ([Project("vision", unix_user="bin")], []))
     monkeypatch.setattr("orchestrator.adapters.ray.tls.lacks_tls", lambda _: True)
-    assert "does not use TLS" in problems(load(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{busy}"))["isolation"]
+    assert (
+        "does not use TLS"
+        in problems(load_server_settings(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{busy}"))["isolation"]
+    )
 
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("is_other", [False, True])
-def test_a_ray_of_another_version_is_named(settings: Settings, monkeypatch: pytest.MonkeyPatch, is_other: bool) -> None:
+def test_a_ray_of_another_version_is_named(settings: ServerSettings, monkeypatch: pytest.MonkeyPatch, is_other: bool) -> None:
     monkeypatch.setenv("RAY_AUTH_MODE", "token")
     monkeypatch.setenv("RAY_AUTH_TOKEN", "a" * 64)
     script = f"""
@@ -197,7 +203,9 @@ print(head.address_info["address"], flush=True)
 sys.stdin.read()
 """
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as head:
-        findings = doctor.examine(load(settings.state_dir, port=settings.port, ray_address=head.stdout.readline().strip()))
+        findings = doctor.examine_server(
+            load_server_settings(settings.state_dir, port=settings.port, ray_address=head.stdout.readline().strip())
+        )
     found = next(finding for finding in findings if finding.name == "cluster")
     assert ("runs Ray 2.1.0 on Python 3.9.1, but" if is_other else "runs the same Ray") in found.detail
     assert found.ok is not is_other
@@ -212,28 +220,30 @@ def test_a_thousand_nodes_take_a_few_rows() -> None:
 
 
 @pytest.mark.slow
-def test_nodes_that_cannot_be_asked_are_a_problem(settings: Settings) -> None:
-    (found,) = node_doctor.examine_nodes(load(settings.state_dir, ray_address="127.0.0.1:1"))
+def test_nodes_that_cannot_be_asked_are_a_problem(settings: ServerSettings) -> None:
+    (found,) = node_doctor.examine_nodes(load_server_settings(settings.state_dir, ray_address="127.0.0.1:1"))
     assert (found.ok, found.detail[:32]) == (False, "not checked: ray: cannot connect")
 
 
 @pytest.mark.slow
 def test_a_machine_that_has_joined_is_not_examined_as_a_server(tmp_path: Path, busy: int) -> None:
     state = tmp_path / "node"
-    membership.save(state, membership.Membership(head=f"127.0.0.1:{busy}", ray_token="t", storage=str(tmp_path), machine=Machine(gpus=0)))
-    found = {finding.name: finding.ok for finding in doctor.examine_all(load(state))}
+    membership.save_membership(
+        state, membership.StoredMembership(head=f"127.0.0.1:{busy}", ray_token="t", storage=str(tmp_path), machine=MachineOptions(gpus=0))
+    )
+    found = {finding.name: finding.ok for finding in doctor.examine_all(load_server_settings(state))}
     assert [found.get(name) for name in ("node", "cluster", "storage", "monitoring", "database")] == [False, True, False, True, None]
 
 
-def test_a_node_that_was_shut_down_is_no_problem(settings: Settings) -> None:
-    with database(settings.database_url) as engine:
+def test_a_node_that_was_shut_down_is_no_problem(settings: ServerSettings) -> None:
+    with open_database(settings.database_url) as engine:
         store = SqlNodes(engine)
         for listed in ([node("here"), node("lost"), node("off", shuts_down=True)], [node("here")]):
-            store.save(plan_nodes(NodeWorld(store.records(), listed), time.time()), None)
-    assert [(name, finding.ok) for name, finding in node_doctor.find_absent(settings, {"here"})] == [("lost", False), ("off", True)]
+            store.save(plan_nodes(NodePlanInput(store.records(), listed), time.time()), None)
+    assert [(name, finding.ok) for name, finding in node_doctor.find_absent_nodes(settings, {"here"})] == [("lost", False), ("off", True)]
 
 
 @pytest.mark.slow
-def test_a_client_learns_that_its_server_was_not_checked(settings: Settings) -> None:
+def test_a_client_learns_that_its_server_was_not_checked(settings: ServerSettings) -> None:
     store_login(settings.state_dir, "https://10.0.0.1:8765", "t")
     assert "do not use your login" in CliRunner().invoke(app, ["doctor", "--state-dir", str(settings.state_dir)]).stderr

@@ -21,18 +21,18 @@ from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.repositories.leases import SqlLeases
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record, embedded_cluster
-from orchestrator.bootstrap import running
-from orchestrator.core.actions import JobStep
-from orchestrator.core.model.claims import SnapshotSite, Turn
+from orchestrator.bootstrap import run_control_plane
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.claims import SchedulingStatus, SnapshotSite
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.errors import Unavailable
-from orchestrator.roles import Role
-from orchestrator.settings import Settings, embedded_name, load
+from orchestrator.roles import ServerRole
+from orchestrator.settings import ServerSettings, embedded_name, load_server_settings
 from tests.orchestrator.adapters.db.values import new_job, submitted
 from tests.orchestrator.make import attempt
 from tests.users import AS_NOBODY, needs_root
-from workers.agent.state.inheritance import Inheritance
+from workers.agent.state.inheritance import SnapshotInheritance
 from workers.system.processes import CLUSTER_MARK
 
 
@@ -61,20 +61,20 @@ def head(tmp_path: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
 def test_a_cluster_that_takes_no_connection_is_not_lost_as_long_as_its_head_runs(
     head: list[subprocess.Popen[bytes]], tmp_path: Path
 ) -> None:
-    assert embedded_cluster.start(tmp_path).address == "127.0.0.1:1"
+    assert embedded_cluster.start_cluster(tmp_path).address == "127.0.0.1:1"
     assert [process.poll() for process in head] == [None, None]
     head[0].kill()
     head[0].wait()
-    assert embedded_cluster.find(tmp_path) is None
+    assert embedded_cluster.find_cluster(tmp_path) is None
 
 
 @needs_root
 def test_processes_of_another_user_are_not_mistaken_for_the_head(tmp_path: Path) -> None:
     """The id of a cluster is in the names of its folders."""
-    cluster = cluster_record.Cluster(secrets.token_hex(8), "127.0.0.1:1", "t", str(tmp_path), 1)
+    cluster = cluster_record.ClusterRecord(secrets.token_hex(8), "127.0.0.1:1", "t", str(tmp_path), 1)
     theirs = like_a_head(cluster.id, cwd="/", **AS_NOBODY)
     try:
-        assert len(cluster_processes.all_processes(cluster.id)) == 2
+        assert len(cluster_processes.list_cluster_processes(cluster.id)) == 2
         assert cluster_processes.find_head(cluster) == {}
     finally:
         for process in theirs:
@@ -82,7 +82,7 @@ def test_processes_of_another_user_are_not_mistaken_for_the_head(tmp_path: Path)
             process.communicate()
 
 
-def left_running(settings: Settings, cluster: str) -> SqlStore:
+def left_running(settings: ServerSettings, cluster: str) -> SqlStore:
     """A database with one job, which runs in that cluster since the server was stopped."""
     maintenance.upgrade_database(settings)
     engine = open_engine(settings.database_url)
@@ -90,25 +90,25 @@ def left_running(settings: Settings, cluster: str) -> SqlStore:
     store.add_job(job, submitted(job), None, "")
     lease = leases.take(leases.lease(), "a server", cluster)
     assert lease is not None
-    runs = replace(job, state=JobState.RUNNING, attempt=1, turn=Turn(site=SnapshotSite(1, 0, ("local-1",))))
-    store.save_step(JobStep(runs, attempt(job_id=job.id)), lease.fence)
+    runs = replace(job, state=JobState.RUNNING, attempt=1, turn=SchedulingStatus(site=SnapshotSite(1, 0, ("local-1",))))
+    store.save_step(JobUpdate(runs, attempt(job_id=job.id)), lease.fence)
     leases.release(lease.fence)
     return store
 
 
 @pytest.mark.slow
 def test_down_marks_jobs_as_taken_down_and_allows_a_new_cluster(head: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
-    settings, elsewhere = load(tmp_path), load(tmp_path, ray_address="127.0.0.1:1")
+    settings, elsewhere = load_server_settings(tmp_path), load_server_settings(tmp_path, ray_address="127.0.0.1:1")
     store = left_running(settings, embedded_name(settings))
     with (
         pytest.raises(SettingsError, match=r"run in the cluster embedded in .*`keepstep down`.*`keepstep db release`"),
-        running(elsewhere, Role.UP),
+        run_control_plane(elsewhere, ServerRole.UP),
     ):
         pass
     ended, (job,) = maintenance.end_cluster(settings)
     assert (ended, job.state, job.reason) == (True, JobState.RECOVERING, "TakenDown")
     assert all(process.poll() is not None for process in head)
-    with pytest.raises(Unavailable, match="cannot connect to"), running(elsewhere, Role.UP):
+    with pytest.raises(Unavailable, match="cannot connect to"), run_control_plane(elsewhere, ServerRole.UP):
         pass
     store.close()
 
@@ -116,14 +116,14 @@ def test_down_marks_jobs_as_taken_down_and_allows_a_new_cluster(head: list[subpr
 @pytest.mark.slow
 @pytest.mark.parametrize(("case", "parked", "in_memory"), [("lost", 1, 0), ("no database", 2, 0), ("no disk", 0, 2), ("force", 0, 0)])
 def test_down_keeps_unsaved_snapshots(head: list[subprocess.Popen[bytes]], tmp_path: Path, case: str, parked: int, in_memory: int) -> None:
-    settings, cluster_id = load(tmp_path), embedded_cluster.start(tmp_path).id
+    settings, cluster_id = load_server_settings(tmp_path), embedded_cluster.start_cluster(tmp_path).id
     left_running(settings, embedded_name(settings)).close()
     for job_id in (new_job().id, "job-savedalready"):
-        folder = cluster_record.shared_memory(cluster_id) / f"{job_id}.1.0@owner"
+        folder = cluster_record.cluster_shm_folder(cluster_id) / f"{job_id}.1.0@owner"
         folder.mkdir(parents=True)
-        Inheritance(folder, "local-1").begin(1, 0, 0)
+        SnapshotInheritance(folder, "local-1").begin(1, 0, 0)
     if case == "no database":
-        settings = load(tmp_path, database_url="postgresql://127.0.0.1:1/gone")
+        settings = load_server_settings(tmp_path, database_url="postgresql://127.0.0.1:1/gone")
     else:
         head[0].kill()
         head[0].wait()
@@ -135,17 +135,20 @@ def test_down_keeps_unsaved_snapshots(head: list[subprocess.Popen[bytes]], tmp_p
         assert (len(parking.list_parked()), len(parking.list_in_memory())) == (parked, in_memory)
         assert all(process.poll() is not None for process in head)
     finally:
-        embedded_cluster.stop(tmp_path)
+        embedded_cluster.stop_cluster(tmp_path)
 
 
 def test_down_says_nothing_of_jobs_that_run_in_another_cluster(head: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
-    settings = load(tmp_path, ray_address="10.0.0.1:6379")
+    settings = load_server_settings(tmp_path, ray_address="10.0.0.1:6379")
     store = left_running(settings, "10.0.0.1:6379")
     assert maintenance.end_cluster(settings) == (True, [])
     assert all(process.poll() is not None for process in head)
     (job,), attempts = store.open_jobs()
     assert (job.state, attempts[job.id].state) == (JobState.RUNNING, AttemptState.ACTIVE)
-    with pytest.raises(SettingsError, match=r"run in the cluster 10\.0\.0\.1:6379; a server for"), running(load(tmp_path), Role.UP):
+    with (
+        pytest.raises(SettingsError, match=r"run in the cluster 10\.0\.0\.1:6379; a server for"),
+        run_control_plane(load_server_settings(tmp_path), ServerRole.UP),
+    ):
         pass
     store.close()
 
@@ -154,25 +157,28 @@ def test_the_address_stays_until_down_has_outwaited_other_machines(
     head: list[subprocess.Popen[bytes]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(maintenance, "RANKS_END_S", 0.01)
-    saved_options.save_network(tmp_path, saved_options.Network("t", 6379, "10.0.0.1"))
-    settings = load(tmp_path)
+    saved_options.save_network(tmp_path, saved_options.ClusterNetwork("t", 6379, "10.0.0.1"))
+    settings = load_server_settings(tmp_path)
     left_running(settings, embedded_name(settings)).close()
     head[0].kill()
     head[0].wait()
     assert settings.cluster_host == "10.0.0.1"
-    assert load(tmp_path, ray_address="other:1").host == "127.0.0.1"
-    with pytest.raises(SettingsError, match="may cut them off"), running(load(tmp_path, host="127.0.0.1"), Role.UP):
+    assert load_server_settings(tmp_path, ray_address="other:1").host == "127.0.0.1"
+    with (
+        pytest.raises(SettingsError, match="may cut them off"),
+        run_control_plane(load_server_settings(tmp_path, host="127.0.0.1"), ServerRole.UP),
+    ):
         pass
     assert "until the ranks on other machines have ended" in CliRunner().invoke(app, ["down", "--state-dir", str(tmp_path)]).output
-    assert load(tmp_path).cluster_host is None
-    assert saved_options.load_network(tmp_path) == saved_options.Network("t", 6379, "")
+    assert load_server_settings(tmp_path).cluster_host is None
+    assert saved_options.load_network(tmp_path) == saved_options.ClusterNetwork("t", 6379, "")
 
 
 def test_no_server_starts_while_down_ends_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     refused: list[str] = []
 
-    def end_cluster(settings: Settings, *options: object) -> tuple[bool, list[Job]]:
-        with pytest.raises(SettingsError) as error, server_record.only_one(settings.state_dir):
+    def end_cluster(settings: ServerSettings, *options: object) -> tuple[bool, list[Job]]:
+        with pytest.raises(SettingsError) as error, server_record.hold_state_lock(settings.state_dir):
             pass
         refused.append(str(error.value))
         return False, []

@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 from keepstep import Client
 from keepstep.cli.main import app
 from keepstep.client.errors import ApiError, BadInput, ServerDown
-from keepstep.snapshot.checkpoints.export import scratch_beside
+from keepstep.snapshot.checkpoints.export import make_scratch_folder
 from tests.api.conftest import Running
 from tests.api.server_state import job, store_checkpoints  # noqa: F401, a fixture for here too
 from tests.keepstep.restored import read_staged
@@ -76,7 +76,7 @@ def assert_nodes_restore(server: Running, submitted: Any, tmp_path: Path) -> Non
     origin = server.control.service.job(submitted["id"]).origin
     assert origin is not None
     (found,) = read_origin(origin)
-    assert (found.step, found.problem, catalog.stage(found.url, tmp_path, "staged", [0], 1)) == (20, None, None)
+    assert (found.step, found.problem, catalog.stage_checkpoint(found.url, tmp_path, "staged", [0], 1)) == (20, None, None)
     np.testing.assert_equal(read_staged(tmp_path / "staged", 0, 1).shared["w"], np.arange(70_000) + 20)
 
 
@@ -98,7 +98,7 @@ def test_a_job_starts_from_a_path(server: Running, code: Path, tmp_path: Path) -
     assert f"step 20 of {path}" in server.http.get(f"/jobs/{submitted['id']}").text
     tar = code / "from/step.tar"
     tar.write_bytes(tar.read_bytes().replace(np.int64(5000).tobytes(), bytes(8)))
-    assert "does not match its checksum" in str(catalog.stage(str(tar), tmp_path, "staged", [0], 1))
+    assert "does not match its checksum" in str(catalog.stage_checkpoint(str(tar), tmp_path, "staged", [0], 1))
 
 
 def test_a_job_starts_from_a_bucket(server: Running, code: Path, s3_url: str, tmp_path: Path) -> None:  # noqa: F811
@@ -165,10 +165,10 @@ def test_an_export_never_uses_a_swapped_scratch_folder(tmp_path: Path, monkeypat
 
     if moment == "before":
         monkeypatch.setattr(Path, "mkdir", lambda path, **options: (os.mkdir(path), swap()))
-        with pytest.raises(PermissionError, match="another user"), scratch_beside(tmp_path / "out"):
+        with pytest.raises(PermissionError, match="another user"), make_scratch_folder(tmp_path / "out"):
             pass
     else:
-        with scratch_beside(tmp_path / "out") as scratch:
+        with make_scratch_folder(tmp_path / "out") as scratch:
             link = swap() / "result"
             link.symlink_to(tmp_path / "private")
             (scratch / "result").touch()

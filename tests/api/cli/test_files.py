@@ -136,7 +136,7 @@ def test_a_job_cannot_lead_server_or_client_out_of_its_folder(server: Running) -
     (home / "outputs/model.json").write_text(json.dumps({"files": [{"path": "../../x", "bytes": 1, "xxh3": "0" * 16}]}))
     assert server.http.get(route).json()["code"] == "files_damaged"
     with pytest.raises(BadInput, match="would leave the folder"):
-        download.choose("a", "work", [], lambda top: [{"path": "work/../x", "bytes": 1, "xxh3": None}])
+        download.choose_files("a", "work", [], lambda top: [{"path": "work/../x", "bytes": 1, "xxh3": None}])
 
 
 @pytest.mark.parametrize("outputs", [{"a": "../x"}, {"a": "/x"}, {"a": "."}, {"a.json": "x"}])

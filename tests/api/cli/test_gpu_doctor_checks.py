@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from api.cli.gpu_doctor.checks import GIB, MIB, Gpu, Outcome, judge_fault, judge_machine, judge_training, state_bytes
-from api.cli.gpu_doctor.machine import describe, without_private
+from api.cli.gpu_doctor.checks import GIB, MIB, DetectedGpu, DoctorJobResult, choose_state_bytes, judge_fault, judge_machine, judge_training
+from api.cli.gpu_doctor.machine import describe_machine, redact_private_data
 
-IDLE, BUSY = Gpu("0", "H100", 80 * GIB, False), Gpu("1", "H100", 80 * GIB, True)
+IDLE, BUSY = DetectedGpu("0", "H100", 80 * GIB, False), DetectedGpu("1", "H100", 80 * GIB, True)
 RANK = {"halfway": "aa", "weights": "bb", "finite": True, "stall_s": 0.25, "bytes": 10**9}
-GOOD = Outcome(None, [RANK | {"gpu": "2"}, RANK | {"gpu": "3", "stall_s": 0.5}], log="the last line")
+GOOD = DoctorJobResult(None, [RANK | {"gpu": "2"}, RANK | {"gpu": "3", "stall_s": 0.5}], log="the last line")
 KILL = {
     "class": "infrastructure", "cause": "signal", "blamed_rank": 1, "drill": "kill", "message": "killed", "excerpt": "", "last_step": 6,
     "phases_ms": {"detect": 9000.0}, "recovery_seconds": 12.0, "lost_steps": 0, "restored_from": "memory",
@@ -26,11 +26,11 @@ ASSERT = KILL | {"class": "user_error", "cause": "exception", "drill": None}
 INCIDENTS = {"kill": KILL, "hang": KILL | {"cause": "hang", "drill": "hang"}, "assert": ASSERT}
 
 
-def last_rank(job: Outcome = GOOD, **values: Any) -> Outcome:
+def last_rank(job: DoctorJobResult = GOOD, **values: Any) -> DoctorJobResult:
     return replace(job, ranks=[job.ranks[0], job.ranks[1] | values])
 
 
-def after(fault: str, **fields: Any) -> Outcome:
+def after(fault: str, **fields: Any) -> DoctorJobResult:
     return replace(GOOD, incidents=[INCIDENTS[fault] | fields])
 
 
@@ -51,7 +51,7 @@ def expect(checks: Any, statuses: str, words: str) -> None:
         ([IDLE, BUSY], False, "pass skipped", "1 of 2 are idle: GPU 0"),
     ],
 )
-def test_only_idle_gpus_are_tested(gpus: list[Gpu] | None, taken: bool, statuses: str, words: str) -> None:
+def test_only_idle_gpus_are_tested(gpus: list[DetectedGpu] | None, taken: bool, statuses: str, words: str) -> None:
     expect(judge_machine(gpus, "error 802", taken), statuses, words)
 
 
@@ -65,16 +65,16 @@ def test_only_idle_gpus_are_tested(gpus: list[Gpu] | None, taken: bool, statuses
         ([replace(IDLE, memory=0)], 999 * GIB, 8 * MIB),
     ],
 )
-def test_the_state_fits_the_machine(gpus: list[Gpu], room: int, size: int) -> None:
-    assert state_bytes(gpus, room) == size
+def test_the_state_fits_the_machine(gpus: list[DetectedGpu], room: int, size: int) -> None:
+    assert choose_state_bytes(gpus, room) == size
 
 
 @pytest.mark.parametrize(
     ("job", "statuses", "words"),
     [
         (GOOD, "pass pass pass", "500 ms: 954 MiB at 2.00 GB/s"),
-        (Outcome("the job is still PENDING", [{}, {}]), "fail skipped skipped", "PENDING"),
-        (Outcome(None, [GOOD.ranks[0], {"gpu": "3"}]), "fail pass skipped", "no weights"),
+        (DoctorJobResult("the job is still PENDING", [{}, {}]), "fail skipped skipped", "PENDING"),
+        (DoctorJobResult(None, [GOOD.ranks[0], {"gpu": "3"}]), "fail pass skipped", "no weights"),
         (after("kill"), "fail pass pass", "needed a restart"),
         (last_rank(weights="cc"), "fail pass pass", "differ between ranks"),
         (last_rank(finite=False), "fail pass pass", "not finite"),
@@ -83,7 +83,7 @@ def test_the_state_fits_the_machine(gpus: list[Gpu], room: int, size: int) -> No
         (replace(GOOD, warnings=["room for only 1"]), "pass pass fail", "room for only 1"),
     ],
 )
-def test_training_is_judged(job: Outcome, statuses: str, words: str) -> None:
+def test_training_is_judged(job: DoctorJobResult, statuses: str, words: str) -> None:
     expect(judge_training(job, ["2", "3"]), statuses, words)
 
 
@@ -104,7 +104,7 @@ def test_one_gpu_says_what_it_cannot_show() -> None:
         ("kill", after("kill", restored_from="storage"), "pass fail pass", "from storage"),
         ("kill", after("kill", recovery_seconds=None), "pass fail pass", "did not continue"),
         ("kill", replace(GOOD, incidents=[KILL, KILL]), "pass fail pass", "after one restart"),
-        ("kill", Outcome("it FAILED", [{"halfway": "aa"}] * 2, [KILL]), "pass fail skipped", "it FAILED"),
+        ("kill", DoctorJobResult("it FAILED", [{"halfway": "aa"}] * 2, [KILL]), "pass fail skipped", "it FAILED"),
         ("kill", last_rank(after("kill"), weights="cc"), "pass pass fail", "were equal before the fault"),
         ("kill", last_rank(after("kill"), weights="cc", halfway="dd"), "pass pass fail", "even before the fault"),
         ("hang", after("hang"), "pass pass pass", "proved in 9.00 s"),
@@ -115,7 +115,7 @@ def test_one_gpu_says_what_it_cannot_show() -> None:
         ("assert", replace(after("assert"), ranks=[{}, {}]), "fail", "did not cause"),
     ],
 )
-def test_each_fault_is_judged(fault: str, job: Outcome, statuses: str, words: str) -> None:
+def test_each_fault_is_judged(fault: str, job: DoctorJobResult, statuses: str, words: str) -> None:
     expect(judge_fault(fault, job, GOOD), statuses, words)
 
 
@@ -128,9 +128,9 @@ def test_the_report_has_nothing_private(monkeypatch: pytest.MonkeyPatch) -> None
     for name, value in {"HOME": "/nfs/a17", "LOGNAME": "ada", "HF_TOKEN": "hf_12345", "NCCL_X_KEY": "12", "NCCL_DEBUG": "INFO"}.items():
         monkeypatch.setenv(name, value)
     text = f"/nfs/a17/x.py /home/bob/y.py /tmp/torchinductor_ada adapter hf_12345 {'ab' * 32} 12"
-    assert without_private(text) == "~/x.py ~/y.py /tmp/torchinductor_<user> adapter <secret> <secret> 12"
-    assert without_private(f"{platform.node()}:7 NCCL INFO") in ("<host>:7 NCCL INFO", "localhost:7 NCCL INFO")
-    assert {"NCCL_DEBUG=INFO", "NCCL_X_KEY=<secret>"} <= set(describe({}, [])["settings"].split())
+    assert redact_private_data(text) == "~/x.py ~/y.py /tmp/torchinductor_<user> adapter <secret> <secret> 12"
+    assert redact_private_data(f"{platform.node()}:7 NCCL INFO") in ("<host>:7 NCCL INFO", "localhost:7 NCCL INFO")
+    assert {"NCCL_DEBUG=INFO", "NCCL_X_KEY=<secret>"} <= set(describe_machine({}, [])["settings"].split())
 
 
 @pytest.mark.slow

@@ -11,8 +11,8 @@ import pytest
 from api.cli import doctor
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
-from orchestrator.adapters.storage.access import close_storage
-from orchestrator.settings import load
+from orchestrator.adapters.storage.access import restrict_storage
+from orchestrator.settings import load_server_settings
 from orchestrator.state_folder import prepare_state_dir
 from tests.users import NOBODY, needs_root
 from workers.system import processes
@@ -24,7 +24,7 @@ def mode(path: Path) -> int:
 
 def found(check: str, state: Path, **settings: str) -> tuple[str, str | None] | None:
     """Return the detail and remedy of doctor's finding, or None if the check passed."""
-    (finding,) = (finding for finding in doctor.examine(load(state, **settings)) if finding.name == check)
+    (finding,) = (finding for finding in doctor.examine_server(load_server_settings(state, **settings)) if finding.name == check)
     return None if finding.ok else (finding.detail, finding.remedy)
 
 
@@ -82,7 +82,7 @@ def test_what_a_server_had_in_an_open_storage_is_closed_when_it_starts(open_plac
         make(storage / name, 0o755)
     finding = found("storage", tmp_path, storage=str(storage))
     assert finding == (f"every user of this machine can read {storage}/jobs", f"run `chmod o= {storage}/jobs`")
-    close_storage(str(storage))
+    restrict_storage(str(storage))
     assert [mode(storage / name) for name in (".", "jobs", "bundles", "photos")] == [0o755, 0o700, 0o700, 0o755]
     assert found("storage", tmp_path, storage=str(storage)) is None
 
@@ -90,7 +90,7 @@ def test_what_a_server_had_in_an_open_storage_is_closed_when_it_starts(open_plac
 def test_a_storage_that_is_shared_with_a_group_stays_so(open_place: Path) -> None:
     storage = make(open_place / "data", 0o2770)
     make(storage / "jobs", 0o2775)
-    close_storage(str(storage))
+    restrict_storage(str(storage))
     assert (mode(storage), mode(storage / "jobs")) == (0o2770, 0o2770)
 
 
@@ -98,12 +98,12 @@ def test_a_storage_that_is_shared_with_a_group_stays_so(open_place: Path) -> Non
 def test_a_storage_where_everybody_can_write_is_refused(open_place: Path, tmp_path: Path, permissions: int) -> None:
     storage = make(open_place / "scratch", permissions)
     with pytest.raises(SettingsError) as error:
-        close_storage(str(storage))
+        restrict_storage(str(storage))
     detail, remedy = str(error.value).removeprefix("storage: ").split("; ")
     assert detail == f"every user of this machine can write to {storage}, and so change the code of jobs"
     assert remedy == f"run `chmod o-w {storage}`, or set KEEPSTEP_STORAGE={storage}/keepstep, which KeepStep creates with private access"
     assert found("storage", tmp_path, storage=str(storage)) == (detail, remedy)
-    close_storage(str(storage / "keepstep"))
+    restrict_storage(str(storage / "keepstep"))
 
 
 def test_doctor_finds_folders_that_others_can_replace(open_place: Path) -> None:
@@ -130,8 +130,8 @@ def test_two_users_have_different_folders_on_one_machine() -> None:
 
 
 def test_an_open_folder_of_a_cluster_is_found(open_place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = cluster_record.Cluster("aa11", "127.0.0.1:1", "t", str(open_place), 1)
-    monkeypatch.setattr(embedded_cluster, "find", lambda _: cluster)
+    cluster = cluster_record.ClusterRecord("aa11", "127.0.0.1:1", "t", str(open_place), 1)
+    monkeypatch.setattr(embedded_cluster, "find_cluster", lambda _: cluster)
     assert found("cluster", tmp_path) == (f"other users can open {open_place}", f"run `chmod 700 {open_place}`")
     open_place.chmod(0o700)
     assert found("cluster", tmp_path) is None

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from keepstep.cli.commands.job_details import job_facts
+from keepstep.cli.commands.job_details import list_job_facts
 from keepstep.client import Client
-from keepstep.common.formatting.speed import speed
-from orchestrator.core.actions import JobStep
-from orchestrator.core.model.claims import CopySite, Turn
-from orchestrator.core.model.entities import Event
-from orchestrator.core.model.pace import Behind
+from keepstep.common.formatting.speed import format_speed
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.claims import CopySite, SchedulingStatus
+from orchestrator.core.model.entities import JobEvent
+from orchestrator.core.model.pace import SnapshotLag
 from orchestrator.core.model.states import JobState
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
@@ -61,7 +61,7 @@ def test_get_answers_the_first_questions(server: Running) -> None:
 
 
 def test_get_says_what_a_failure_would_cost(server: Running) -> None:
-    job = trained(server, pace=replace(trained(server).pace, behind=Behind(1, None)), checkpoint_step=1900)
+    job = trained(server, pace=replace(trained(server).pace, behind=SnapshotLag(1, None)), checkpoint_step=1900)
     shown = facts(job.id)
     assert shown["if a rank fails"] == "repeats 1 step (about 4 s), and resumes from memory"
     assert shown["if a node fails"] == "repeats 100 steps (about 6 min), and resumes from the newest checkpoint"
@@ -69,8 +69,8 @@ def test_get_says_what_a_failure_would_cost(server: Running) -> None:
 
 
 def test_get_says_where_the_copy_is(server: Running) -> None:
-    turn = Turn(copy=CopySite(trained(server).attempt, 2.1, NodePlace(4, "id", "gpu-7"), is_acknowledged=True))
-    job = trained(server, pace=replace(trained(server).pace, behind=Behind(0, 1)), turn=turn)
+    turn = SchedulingStatus(copy=CopySite(trained(server).attempt, 2.1, NodePlace(4, "id", "gpu-7"), is_acknowledged=True))
+    job = trained(server, pace=replace(trained(server).pace, behind=SnapshotLag(0, 1)), turn=turn)
     assert facts(job.id)["snapshot copy"] == "on node gpu-7, in 2.1 GiB of spare memory"
     assert Client().get(job.id)["copy_holder"] == "gpu-7"
 
@@ -79,9 +79,9 @@ def test_get_does_not_take_old_rank_reports_for_a_stall(server: Running) -> None
     job, client = trained(server), Client()
     found, ranks = client.get(job.id), client.ranks(job.id)
     ranks[0]["step_at"] = found["created_at"]
-    assert "last step" in dict(job_facts(found, ranks, client.ledger(job.id)))["speed"]
+    assert "last step" in dict(list_job_facts(found, ranks, client.ledger(job.id)))["speed"]
     found["step"] = 10**9
-    assert "last step" not in dict(job_facts(found, ranks, client.ledger(job.id)))["speed"]
+    assert "last step" not in dict(list_job_facts(found, ranks, client.ledger(job.id)))["speed"]
 
 
 def test_get_leaves_out_empty_fields(server: Running) -> None:
@@ -101,13 +101,13 @@ def test_get_leaves_out_empty_fields(server: Running) -> None:
 def test_only_a_job_that_trains_has_a_speed(server: Running) -> None:
     jobs = trained(server), trained(server, state=JobState.RECOVERING), trained(server, unreachable_since=1.0)
     assert [Client().get(job.id)["steps_per_second"] for job in jobs] == [pytest.approx(1 / 3.6), None, None]
-    assert [*map(speed, (None, 0.001, 38.31, 1234.5))] == ["", "1,000 s/step", "38.3 steps/s", "1,234 steps/s"]
+    assert [*map(format_speed, (None, 0.001, 38.31, 1234.5))] == ["", "1,000 s/step", "38.3 steps/s", "1,234 steps/s"]
 
 
 @pytest.mark.parametrize("options", [(), ("-f",)])
 def test_events_are_in_time_order(server: Running, options: tuple[str, ...]) -> None:
     now = server.control.clock.now()
     job = trained(server, state=JobState.FAILED, ended_at=now)
-    late = (Event(job.id, now, "Recovering", "the effect"), Event(job.id, now - 1, "Failure", "the cause"))
-    server.control.store.save_step(JobStep(job, None, late), server.control.leadership.require())
+    late = (JobEvent(job.id, now, "Recovering", "the effect"), JobEvent(job.id, now - 1, "Failure", "the cause"))
+    server.control.store.save_step(JobUpdate(job, None, late), server.control.leadership.require())
     assert re.findall("the (cause|effect)", keepstep("events", job.id, *options).stdout) == ["cause", "effect"]

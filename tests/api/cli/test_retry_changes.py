@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.cli.spec_overrides import read
+from keepstep.cli.spec_overrides import parse_changes
 from keepstep.client import BadInput
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
@@ -44,17 +44,17 @@ from tests.api.conftest import Running
     ],
 )  # fmt: skip
 def test_a_value_has_the_type_that_its_field_takes(setting: str, value: Any) -> None:
-    assert list(read([setting]).values()) == [value]
+    assert list(parse_changes([setting]).values()) == [value]
 
 
 def test_a_name_alone_takes_its_value_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MY_TOKEN", "a=b")
-    assert read(["secrets.MY_TOKEN", "env.MY_TOKEN"]) == {"secrets.MY_TOKEN": "a=b", "env.MY_TOKEN": "a=b"}
+    assert parse_changes(["secrets.MY_TOKEN", "env.MY_TOKEN"]) == {"secrets.MY_TOKEN": "a=b", "env.MY_TOKEN": "a=b"}
 
 
 def test_each_bad_setting_has_its_line() -> None:
     with pytest.raises(BadInput) as caught:
-        read(["env.NOT_SET", "priority", "=5", "resources=[1", "priority=1", "priority=2"])
+        parse_changes(["env.NOT_SET", "priority", "=5", "resources=[1", "priority=1", "priority=2"])
     lines = caught.value.lines
     assert [line.partition(":")[0] for line in lines] == ["env.NOT_SET", "priority", "--set", "resources", "priority"]
     assert "export NOT_SET" in lines[0]

@@ -11,7 +11,7 @@ import pytest
 from keepstep.cli.commands.run import parse_gpus
 from keepstep.client.errors import BadInput
 from keepstep.client.submission import framework_detection
-from keepstep.command.command_line import SHELL, words
+from keepstep.command.command_line import SHELL, split_command
 from orchestrator.core.submission.spec_defaults import derive_name
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
@@ -28,17 +28,17 @@ def submitted(server: Running, *arguments: str) -> tuple[dict[str, Any], str]:
 )
 def test_a_simple_string_is_split_as_bash_would(text: str) -> None:
     printed = subprocess.run(["bash", "-c", f"printf '%s\\0' {text}"], capture_output=True, text=True, check=True).stdout
-    assert words(text) == printed.split("\0")[:-1]
+    assert split_command(text) == printed.split("\0")[:-1]
 
 
 @pytest.mark.parametrize("text", ["a | b", "a && b", "a > b", "a $B", 'a "$B"', "a *.txt", "A=1 b", "a\nb", "a ~/b", "a # b", "exec a"])
 def test_shell_syntax_gets_a_shell(text: str) -> None:
-    assert words(text) == [*SHELL, text]
+    assert split_command(text) == [*SHELL, text]
 
 
 @pytest.mark.parametrize("text", ["false | cat", "false\ntrue"])
 def test_the_shell_hides_no_failure(text: str) -> None:
-    assert subprocess.run(words(text), check=False).returncode == 1
+    assert subprocess.run(split_command(text), check=False).returncode == 1
 
 
 def test_numbers_stay_as_written(server: Running, tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_name_and_framework_follow_the_script(tmp_path: Path, command: str, name
     (tmp_path / "lab" / "__main__.py").write_text("from . import model")
     (tmp_path / "lab" / "readers.py").write_text("def read(): from . import model")
     (tmp_path / "lab" / "model.py").write_text("import main, jax.numpy")
-    assert (derive_name(words(command)), framework_detection.framework_of(words(command), tmp_path)) == (name, framework)
+    assert (derive_name(split_command(command)), framework_detection.guess_framework(split_command(command), tmp_path)) == (name, framework)
 
 
 def test_a_job_file_needs_no_framework(server: Running, tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from keepstep.cli.main import app
 from keepstep.cli.output import show
-from keepstep.cli.output.terminal import RESET, Log, visible
+from keepstep.cli.output.terminal import RESET, LogPrinter, escape_controls
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.spec.job_spec import JobSpec
@@ -110,10 +110,10 @@ def test_only_these_print_around_the_guard() -> None:
 
 def test_json_stays_exact(capsys: pytest.CaptureFixture[str]) -> None:
     for value in (EVIL, "\x00\x9b\x7f\ud800\U000e0001", "🚀 é\xa0", {EVIL: [EVIL]}):
-        show.as_json(value)
+        show.print_json(value)
         output = capsys.readouterr().out
         assert (json.loads(output), control_characters(output)) == (value, set())
-    assert "🚀" in visible("🚀 é")
+    assert "🚀" in escape_controls("🚀 é")
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_json_stays_exact(capsys: pytest.CaptureFixture[str]) -> None:
 def test_logs_keep_colors_and_nothing_else(written: str, shown: str) -> None:
     for size in (1, 2, 3, 5, len(written)):  # at different chunk boundaries
         with redirect_stdout(io.StringIO()) as output:
-            log = Log()
+            log = LogPrinter()
             for start in range(0, len(written), size):
                 log.write(written[start : start + size])
             log.end()
@@ -143,7 +143,7 @@ def test_logs_keep_colors_and_nothing_else(written: str, shown: str) -> None:
 
 def test_an_escape_sequence_without_end_holds_nothing_back() -> None:
     with redirect_stdout(io.StringIO()) as output:
-        log = Log()
+        log = LogPrinter()
         for _ in range(100):
             log.write("\x1b]0;" + "x" * 100)
         assert output.getvalue().count("x") > 5000
@@ -166,8 +166,8 @@ class Screen(io.StringIO):
 def test_a_color_that_a_job_left_on_hides_nothing_of_what_follows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdout", Screen())
     monkeypatch.setattr(sys, "stderr", sys.stdout)
-    log = Log()
+    log = LogPrinter()
     log.write("\x1b[8mhidden")
     log.end()
-    show.remark("seen")
+    show.print_remark("seen")
     assert sys.stdout.getvalue() == f"\x1b[8mhidden{RESET}{RESET}seen\n"  # type: ignore[attr-defined]

@@ -10,28 +10,28 @@ import pytest
 from typer.testing import CliRunner
 
 from api.cli.commands.server import explain_join_obstacle
-from api.server.tls import CERTIFICATE_FILE, KEY_FILE, with_own_certificate
+from api.server.tls import CERTIFICATE_FILE, KEY_FILE, ensure_certificate
 from keepstep.cli.main import app
-from keepstep.client.discovery import find, store_login
+from keepstep.client.discovery import find_server, store_login
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.cluster.cluster_network import choose_network, resolve_host
-from orchestrator.adapters.ray.cluster.cluster_record import Cluster, default_size, load_cluster, save_cluster
-from orchestrator.saved_options import Network, forget_host, save_network
-from orchestrator.settings import load
-from workers.system.ray_tls import own_hosts
+from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord, default_size, load_cluster, save_cluster
+from orchestrator.saved_options import ClusterNetwork, forget_host, save_network
+from orchestrator.settings import load_server_settings
+from workers.system.ray_tls import list_local_hosts
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.0.1.1", "::1", "localhost", "0.0.0.0", "::"])
 def test_these_hosts_keep_the_cluster_on_loopback(tmp_path: Path, host: str) -> None:
-    settings = with_own_certificate(load(tmp_path, host=host))
+    settings = ensure_certificate(load_server_settings(tmp_path, host=host))
     assert (settings.cluster_host, settings.tls_certificate) == (None, None)
 
 
 def test_up_says_what_keeps_other_machines_out(tmp_path: Path) -> None:
-    assert "only the API" in str(explain_join_obstacle(load(tmp_path, host="0.0.0.0")))
-    assert "--storage" in str(explain_join_obstacle(load(tmp_path, host="gpu-1")))
-    assert explain_join_obstacle(load(tmp_path, host="gpu-1", storage="/shared")) is None
-    assert explain_join_obstacle(load(tmp_path, host="gpu-1", ray_address="gpu-1:1")) is None
+    assert "only the API" in str(explain_join_obstacle(load_server_settings(tmp_path, host="0.0.0.0")))
+    assert "--storage" in str(explain_join_obstacle(load_server_settings(tmp_path, host="gpu-1")))
+    assert explain_join_obstacle(load_server_settings(tmp_path, host="gpu-1", storage="/shared")) is None
+    assert explain_join_obstacle(load_server_settings(tmp_path, host="gpu-1", ray_address="gpu-1:1")) is None
     assert "--host" in CliRunner().invoke(app, ["up", "--nodes", "0", "--state-dir", str(tmp_path)]).output
 
 
@@ -42,7 +42,7 @@ def test_an_unreachable_host_is_refused(host: str, text: str) -> None:
 
 
 def test_the_token_and_the_port_stay(tmp_path: Path) -> None:
-    addresses = [host for host in own_hosts() if host.replace(".", "").isdigit() and not host.startswith("127.")]
+    addresses = [host for host in list_local_hosts() if host.replace(".", "").isdigit() and not host.startswith("127.")]
     if not addresses:
         pytest.skip("needs a network address")
     with socket.create_server(("127.0.0.1", 0)) as other:
@@ -58,35 +58,35 @@ def test_the_token_and_the_port_stay(tmp_path: Path) -> None:
     [((3, 0), "", True, (1, None)), ((3, 2), "", False, (3, 2)), ((0, 2), "a", True, (0, 2)), ((0, 2), "a", False, (1, 2))],
 )
 def test_the_default_size(last: tuple[int, int], last_host: str, is_joinable: bool, size: tuple[int, int | None]) -> None:
-    assert default_size(Cluster("id", "a:1", "token", "", *last, host=last_host), is_joinable) == Cluster("", "", "", "", *size)
+    assert default_size(ClusterRecord("id", "a:1", "token", "", *last, host=last_host), is_joinable) == ClusterRecord("", "", "", "", *size)
 
 
 def test_the_certificate_lasts_as_long_as_the_host(tmp_path: Path) -> None:
     def certificate(host: str) -> bytes:
-        assert with_own_certificate(load(tmp_path, host=host)).tls_certificate == tmp_path / CERTIFICATE_FILE
+        assert ensure_certificate(load_server_settings(tmp_path, host=host)).tls_certificate == tmp_path / CERTIFICATE_FILE
         return (tmp_path / CERTIFICATE_FILE).read_bytes()
 
     assert certificate("10.0.0.1") == certificate("10.0.0.1") != certificate("gpu-1")
     assert (tmp_path / KEY_FILE).stat().st_mode & 0o777 == 0o600
-    configured = load(tmp_path, host="gpu-1", tls_certificate=__file__)
-    assert with_own_certificate(configured) == configured
+    configured = load_server_settings(tmp_path, host="gpu-1", tls_certificate=__file__)
+    assert ensure_certificate(configured) == configured
 
 
 def test_a_login_pins_its_certificate_only_for_its_server(tmp_path: Path) -> None:
     store_login(tmp_path, "https://a:1", "token", "/a.crt")
-    assert find(tmp_path).certificate == find(tmp_path, "https://a:1", "other").certificate == "/a.crt"
-    assert find(tmp_path, "https://b:1", "other").certificate == ""
+    assert find_server(tmp_path).certificate == find_server(tmp_path, "https://a:1", "other").certificate == "/a.crt"
+    assert find_server(tmp_path, "https://b:1", "other").certificate == ""
 
 
 def test_up_after_down_says_that_joined_machines_stay_out(tmp_path: Path) -> None:
-    assert explain_join_obstacle(load(tmp_path)) is None
-    save_network(tmp_path, Network("token", 6379, "gpu-1"))
+    assert explain_join_obstacle(load_server_settings(tmp_path)) is None
+    save_network(tmp_path, ClusterNetwork("token", 6379, "gpu-1"))
     forget_host(tmp_path)
-    assert "stay out" in str(explain_join_obstacle(load(tmp_path)))
+    assert "stay out" in str(explain_join_obstacle(load_server_settings(tmp_path)))
 
 
 def test_down_leaves_the_cluster_of_another_machine_with_the_same_home(tmp_path: Path) -> None:
-    cluster = Cluster("5ca1ab1e", "203.0.113.9:6379", "token", str(tmp_path / "ray"), 1, host="203.0.113.9")
+    cluster = ClusterRecord("5ca1ab1e", "203.0.113.9:6379", "token", str(tmp_path / "ray"), 1, host="203.0.113.9")
     save_cluster(tmp_path, cluster)
     for options, left in (([], cluster), (["--force"], None)):
         CliRunner().invoke(app, ["down", *options, "--state-dir", str(tmp_path)])

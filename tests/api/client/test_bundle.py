@@ -13,10 +13,10 @@ import pytest
 
 from keepstep.client import BadInput
 from keepstep.client.submission import bundle
-from keepstep.client.submission.bundle import Packed, pack
-from keepstep.client.submission.file_selection import Found, survey
-from orchestrator.adapters.storage.bundles import Bundles
-from workers.preparation.working_dir import prepare
+from keepstep.client.submission.bundle import PackedBundle, pack_folder
+from keepstep.client.submission.file_selection import IncludedFile, survey_folder
+from orchestrator.adapters.storage.bundles import BundleStore
+from workers.preparation.working_dir import prepare_working_dir
 
 
 def fill(folder: Path, **files: str) -> None:
@@ -26,14 +26,14 @@ def fill(folder: Path, **files: str) -> None:
         path.write_text(text)
 
 
-def saved(packed: Packed, folder: Path) -> Path:
+def saved(packed: PackedBundle, folder: Path) -> Path:
     path = folder / "packed.zip"
     path.write_bytes(packed.file.read())
     return path
 
 
 def names(folder: Path) -> list[str]:
-    with pack(folder).file as file, zipfile.ZipFile(file) as archive:
+    with pack_folder(folder).file as file, zipfile.ZipFile(file) as archive:
         return archive.namelist()
 
 
@@ -42,14 +42,14 @@ def test_same_files_give_the_same_bundle_and_the_server_takes_it(tmp_path: Path)
     fill(code, train_DOT_py="print(1)", lib__model_DOT_py="x = 1", data__empty="")
     (code / "run.sh").write_text("#!/bin/sh\n")
     (code / "run.sh").chmod(0o755)
-    first = pack(code)
+    first = pack_folder(code)
     os.utime(code / "train.py", (1, 1))
-    second = pack(code)
+    second = pack_folder(code)
     assert first.sha256 == second.sha256
     with zipfile.ZipFile(second.file) as archive:
         assert archive.getinfo("run.sh").external_attr >> 16 & 0o777 == 0o755
         assert archive.getinfo("train.py").external_attr >> 16 & 0o777 == 0o644
-    bundles = Bundles(str(tmp_path / "bundles"))
+    bundles = BundleStore(str(tmp_path / "bundles"))
     bundles.put(first.sha256, saved(first, tmp_path))
     assert bundles.renew(first.sha256)
 
@@ -75,15 +75,15 @@ def test_folders_exist_though_nothing_of_them_is_uploaded(tmp_path: Path) -> Non
     for folder in ("empty/below", "__pycache__", "lib/__pycache__"):
         (code / folder).mkdir(parents=True)
     (code / "a\\b\n").mkdir()
-    first = pack(code)
-    Bundles(str(tmp_path / "bundles")).put(first.sha256, saved(first, tmp_path))
-    work = prepare(str(tmp_path / "job"), "job", str(tmp_path / "bundles" / f"{first.sha256}.zip"))
+    first = pack_folder(code)
+    BundleStore(str(tmp_path / "bundles")).put(first.sha256, saved(first, tmp_path))
+    work = prepare_working_dir(str(tmp_path / "job"), "job", str(tmp_path / "bundles" / f"{first.sha256}.zip"))
     assert sorted(str(path.relative_to(work)) for path in work.rglob("*")) == [
         ".gitignore", "Out", "deep", "deep/er", "empty", "empty/below", "lib", "lib/model.py", "out", "runs", "runs/1",
         "runs/1/logs", "train.py",
     ]  # fmt: skip
     fill(code, out__other_DOT_pt="new", runs__1__log="new")
-    assert pack(code).sha256 == first.sha256, "what is left out does not change the bundle"
+    assert pack_folder(code).sha256 == first.sha256, "what is left out does not change the bundle"
 
 
 def test_each_excluded_file_names_its_rule(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_each_excluded_file_names_its_rule(tmp_path: Path) -> None:
         tmp_path, _DOT_git__HEAD="x" * 10, _DOT_gitignore="# data\n\n*.bin\n!keep.bin\ndata/\n", train_DOT_bin="x" * 50, keep_DOT_bin="x",
         data__a__b="x" * 60, data__c="x" * 40, sub___DOT_keepstepignore="*.npy  \n", sub__x_DOT_npy="x" * 20, sub__y_DOT_bin="x" * 5,
     )  # fmt: skip
-    found = survey(tmp_path)
+    found = survey_folder(tmp_path)
     assert [(item.name, item.size, item.rule) for item in found.left_out] == [
         ("data/", 100, ".gitignore line 5 (data/)"),
         ("train.bin", 50, ".gitignore line 3 (*.bin)"),
@@ -111,7 +111,7 @@ def test_the_saved_list_of_exclusions_is_bounded(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr("keepstep.client.submission.file_selection.WEIGH_S", 0.0)
     fill(tmp_path, _DOT_gitignore="*.bin\nbig\n", big__x="x", **{f"{n:03}__x_DOT_bin": "x" * n for n in range(300)})
     fill(tmp_path, **{f"many__{n}_DOT_bin": "x" * 100 for n in range(300)})
-    found = survey(tmp_path)
+    found = survey_folder(tmp_path)
     assert len(found.left_out) == 302
     assert len(found.rules()) == 100
     assert list(found.rules())[:2] == ["many/*.bin", "299/x.bin"]
@@ -123,7 +123,7 @@ def test_a_link_that_leaves_the_folder_needs_consent(tmp_path: Path, monkeypatch
     fill(tmp_path, code__train="1", private__key="2")
     (tmp_path / "code/link").symlink_to(target)
     with pytest.raises(BadInput, match=r"working_dir: link is a link to .*private.* KEEPSTEP_LINK_TARGETS="):
-        pack(tmp_path / "code")
+        pack_folder(tmp_path / "code")
     monkeypatch.setenv("KEEPSTEP_LINK_TARGETS", f"/nowhere:{tmp_path / 'private'}")
     assert names(tmp_path / "code") == [packed, "train"]
 
@@ -134,12 +134,12 @@ def test_links_inside_are_followed_and_loops_are_refused(tmp_path: Path) -> None
     assert names(tmp_path) == ["alias/a", "real/a"]
     (tmp_path / "real" / "up").symlink_to("..")
     with pytest.raises(BadInput, match=r"alias/up is a link to a folder above it|real/up is a link to a folder above it"):
-        pack(tmp_path)
+        pack_folder(tmp_path)
     (tmp_path / ".keepstepignore").write_text("up\n")
     assert "real/a" in names(tmp_path)
     (tmp_path / "round").symlink_to("round")
     with pytest.raises(BadInput, match="round cannot be read"):
-        pack(tmp_path)
+        pack_folder(tmp_path)
     (tmp_path / ".keepstepignore").write_text("up\nround\n")
     assert "real/a" in names(tmp_path)
 
@@ -148,16 +148,16 @@ def test_special_and_unreadable_files_are_named(tmp_path: Path) -> None:
     server = socket.socket(socket.AF_UNIX)
     server.bind(str(tmp_path / "sock"))
     with pytest.raises(BadInput, match="sock is a socket, pipe or device"):
-        pack(tmp_path)
+        pack_folder(tmp_path)
     server.close()
     (tmp_path / "sock").unlink()
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(BadInput, match="pipe is a socket, pipe or device"):
-        pack(tmp_path)
+        pack_folder(tmp_path)
     (tmp_path / "pipe").unlink()
     (tmp_path / "gone").symlink_to("nowhere")
     with pytest.raises(BadInput, match="gone is a broken link"):
-        pack(tmp_path)
+        pack_folder(tmp_path)
 
 
 @contextmanager
@@ -180,18 +180,18 @@ def test_files_without_permission(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     tmp_path.chmod(0o755)
     monkeypatch.chdir(tmp_path)  # the folders above are open to their owner only
     with nobody(), pytest.raises(BadInput, match=r"behind cannot be read \(Permission denied\)"):
-        pack(Path())
+        pack_folder(Path())
     fill(tmp_path, _DOT_keepstepignore="shut\nbehind\n")
     with nobody(), pytest.raises(BadInput, match="closed cannot be read"):
-        pack(Path())
+        pack_folder(Path())
 
 
 def test_the_smallest_file_that_needs_zip64(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zipfile, "ZIP64_LIMIT", 2**20 - 1)  # instead of 2 GiB - 1, where our limit of 2 GiB lies too
     code = tmp_path / "code"
     fill(code, zeros="\0" * 2**20)
-    packed = pack(code)
-    Bundles(str(tmp_path / "bundles")).put(packed.sha256, saved(packed, tmp_path))
+    packed = pack_folder(code)
+    BundleStore(str(tmp_path / "bundles")).put(packed.sha256, saved(packed, tmp_path))
     with zipfile.ZipFile(packed.file) as archive:
         assert archive.read("zeros") == bytes(2**20)
 
@@ -201,7 +201,7 @@ def test_too_big_names_limit_size_and_culprits(tmp_path: Path) -> None:
     with (tmp_path / "checkpoint.bin").open("wb") as file:
         file.truncate(2 * 1024**3)  # sparse: must be refused without being read
     with pytest.raises(BadInput, match=r"2048.0 MiB in 2 files; the limit is 1024.0 MiB. Largest: checkpoint.bin 2048.0 MiB, train.py"):
-        pack(tmp_path)
+        pack_folder(tmp_path)
 
 
 def test_too_large_when_packed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -209,7 +209,7 @@ def test_too_large_when_packed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     for number in range(7):
         (tmp_path / f"part{number}").write_bytes(os.urandom(100_000 + number))
     with pytest.raises(BadInput, match=r"Largest: part6 0\.1 MiB, part5 [0-9.]+ MiB, part4 0\.1 MiB, part3 0\.1 MiB, part2 0\.1 MiB\."):
-        pack(tmp_path)
+        pack_folder(tmp_path)
 
 
 def test_file_that_shrinks_or_grows_while_packing(tmp_path: Path) -> None:
@@ -220,7 +220,7 @@ def test_file_that_shrinks_or_grows_while_packing(tmp_path: Path) -> None:
             zipfile.ZipFile(tmp_path / "out.zip", "w") as archive,
             pytest.raises(BadInput, match="live changed while it was packed"),
         ):
-            bundle._add(archive, Found("live", path, counted))
+            bundle._add_file(archive, IncludedFile("live", path, counted))
 
 
 @pytest.mark.parametrize("name", ["keepstep.py", "keepstep/__init__.py"])
@@ -228,9 +228,9 @@ def test_name_of_our_user_api(tmp_path: Path, name: str) -> None:
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).write_text("")
     with pytest.raises(BadInput, match="would hide the package that scripts import; rename it"):
-        pack(tmp_path)
+        pack_folder(tmp_path)
 
 
 def test_no_folder(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match="is not a folder"):
-        pack(tmp_path / "nothing")
+        pack_folder(tmp_path / "nothing")

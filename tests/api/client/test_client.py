@@ -89,7 +89,7 @@ def test_errors_have_data(server: Running, tmp_path: Path) -> None:
 def test_a_server_that_moved_is_found_again(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("KEEPSTEP_SERVER")
     client = keepstep.Client(state_dir=tmp_path)
-    with server_record.announced(tmp_path, "http://127.0.0.1:9", TOKEN), pytest.raises(ServerDown):
+    with server_record.publish_record(tmp_path, "http://127.0.0.1:9", TOKEN), pytest.raises(ServerDown):
         client.list()
-    with server_record.announced(tmp_path, server.address, TOKEN):
+    with server_record.publish_record(tmp_path, server.address, TOKEN):
         assert client.list() == []

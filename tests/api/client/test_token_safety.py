@@ -49,7 +49,7 @@ def listening(status: int, location: str = "", body: bytes = b"<html>") -> Itera
 def state(tmp_path: Path) -> Iterator[Path]:
     """The state folder of a server at port 8765."""
     (tmp_path / "token").write_text(TOKEN)
-    with server_record.announced(tmp_path, "http://127.0.0.1:8765", TOKEN):
+    with server_record.publish_record(tmp_path, "http://127.0.0.1:8765", TOKEN):
         yield tmp_path
 
 
@@ -57,7 +57,7 @@ def state(tmp_path: Path) -> Iterator[Path]:
 def test_another_name_of_the_local_server_means_that_server(state: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """Use the address where the server listens. Another program may listen on the same port of ::1."""
     monkeypatch.setenv("KEEPSTEP_SERVER", f"http://{name}")
-    assert discovery.find(state) == discovery.Found("http://127.0.0.1:8765", TOKEN)
+    assert discovery.find_server(state) == discovery.ServerAddress("http://127.0.0.1:8765", TOKEN)
 
 
 @pytest.mark.parametrize(
@@ -70,19 +70,19 @@ def test_another_name_of_the_local_server_means_that_server(state: Path, monkeyp
 def test_another_server_needs_its_own_token(state: Path, monkeypatch: pytest.MonkeyPatch, address: str) -> None:
     monkeypatch.setenv("KEEPSTEP_SERVER", address)
     with pytest.raises(SettingsError, match=r"^KEEPSTEP_TOKEN: is not set; set it to the token of the server at"):
-        discovery.find(state)
+        discovery.find_server(state)
     monkeypatch.setenv("KEEPSTEP_TOKEN", "another")
-    assert discovery.find(state) == discovery.Found(address, "another")
+    assert discovery.find_server(state) == discovery.ServerAddress(address, "another")
 
 
 def test_a_local_server_that_restarts_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "token").write_text(TOKEN)
     monkeypatch.setenv("KEEPSTEP_SERVER", "http://127.0.0.1:8765")
     with pytest.raises(ServerDown):
-        discovery.find(tmp_path)
+        discovery.find_server(tmp_path)
     monkeypatch.setenv("KEEPSTEP_SERVER", "http://10.0.0.1:8765")
     with pytest.raises(SettingsError):
-        discovery.find(tmp_path)
+        discovery.find_server(tmp_path)
 
 
 def test_the_command_sends_no_token_to_another_server(state: Path) -> None:

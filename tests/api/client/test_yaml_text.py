@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from keepstep.cli.spec_overrides import read
+from keepstep.cli.spec_overrides import parse_changes
 from keepstep.client import BadInput
 from keepstep.client.errors import SettingsError
-from orchestrator.core.spec.errors import problems
+from orchestrator.core.spec.errors import list_field_errors
 from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.settings import load
+from orchestrator.settings import load_server_settings
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, serving
 
@@ -74,19 +74,19 @@ def test_a_value_too_deep_to_show_is_summarized() -> None:
         nested = [nested]
     with pytest.raises(ValidationError) as caught:
         JobSpec.model_validate({"name": nested, "framework": "plain", "command": ["a"]})
-    assert problems(caught.value)[0].message.startswith("must be a string; put it in quotes, got a list that is too large to show")
+    assert list_field_errors(caught.value)[0].message.startswith("must be a string; put it in quotes, got a list that is too large to show")
 
 
 @pytest.mark.parametrize("value", ["[" * 5000, "&a [*a]", "9" * 5000, "!!python/object:x {}", "!!int x"])
 def test_a_changed_setting(value: str) -> None:
     for field in ("priority", "resources.nodes"):
         with pytest.raises(BadInput, match=rf"^{field}: is not valid YAML; .* \(line 1, column"):
-            read([f"{field}={value}"])
-    assert read([f"name={value}"]) == {"name": value}
+            parse_changes([f"{field}={value}"])
+    assert parse_changes([f"name={value}"]) == {"name": value}
 
 
 @pytest.mark.parametrize("text", ["a = " + "[" * 5000, f"port = {'9' * 5000}", f"port = 0x{'f' * 5000}", "port = 1\nport = 2"])
 def test_settings(tmp_path: Path, text: str) -> None:
     (tmp_path / "config.toml").write_text(text)
     with pytest.raises(SettingsError, match=r"config\.toml"):
-        load(tmp_path)
+        load_server_settings(tmp_path)

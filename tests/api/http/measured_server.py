@@ -15,7 +15,7 @@ from pathlib import Path
 
 from sqlalchemy import update
 
-from orchestrator.adapters.db.engine import writing
+from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.tables import JOBS
 from tests.api.conftest import NoCluster, Running, serving
 
@@ -36,7 +36,7 @@ def reset_peak() -> int:
 
 def add_cancelled_job(server: Running) -> None:
     server.submit(name="a")
-    with writing(server.control.store._engine) as connection:
+    with write_transaction(server.control.store._engine) as connection:
         connection.execute(update(JOBS).values(state="CANCELLED", ended_at=JOBS.c.created_at))
 
 

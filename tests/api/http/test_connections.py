@@ -102,7 +102,7 @@ def test_a_slow_reader_gets_the_whole_response(server: Running, monkeypatch: pyt
 def test_the_operator_gets_a_response_while_others_hold_connections(
     server: Running, monkeypatch: pytest.MonkeyPatch, long_log: str
 ) -> None:
-    monkeypatch.setattr(connections, "most", lambda: 20)
+    monkeypatch.setattr(connections, "connection_limit", lambda: 20)
     with ExitStack() as stack:
         follower = stack.enter_context(server.connection())
         follower.sendall(f"GET {long_log}&follow=true&tail=0 {SHOWN}\r\n".encode())
@@ -121,7 +121,7 @@ def test_the_operator_gets_a_response_while_others_hold_connections(
 
 
 def test_room_is_made_for_several_at_once(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "most", lambda: 100)
+    monkeypatch.setattr(connections, "connection_limit", lambda: 100)
     with ExitStack() as stack:
         clients = [stack.enter_context(server.connection()) for _ in range(101)]
         assert select.select(clients, [], [], 10)[0]
@@ -134,7 +134,7 @@ def test_room_is_made_for_several_at_once(server: Running, monkeypatch: pytest.M
 def test_no_connection_escapes_the_limits_as_a_websocket(monkeypatch: pytest.MonkeyPatch) -> None:
     """uvicorn accepts WebSockets as soon as any other package installs a library for them."""
     monkeypatch.setattr("uvicorn.protocols.websockets.auto.AutoWebSocketsProtocol", asyncio.Protocol)
-    config = connections.config(FastAPI())
+    config = connections.build_uvicorn_config(FastAPI())
     config.load()
     assert config.ws_protocol_class is None
 

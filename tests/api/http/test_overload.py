@@ -27,7 +27,7 @@ from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.store import SqlStore
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.writer import commit_checkpoint, write_share
 
 ROOT = Path(__file__).parents[3]
 CLIENTS, SECONDS, TRIES = 100, 5.0, 3
@@ -88,7 +88,7 @@ def _filled(url: str, folder: Path) -> str:
     shm.mkdir()
     SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0).write(STEP, {"w": np.arange(8_000_000)}, {}, pin=False)
     share = write_share(shm, str(home), STEP, 1, 0, 0, 1, [0])
-    store.relist(job.id, [commit(str(home), job.id, 1, 0, STEP, 1, [share], 1.0, 2.0)], [])
+    store.relist(job.id, [commit_checkpoint(str(home), job.id, 1, 0, STEP, 1, [share], 1.0, 2.0)], [])
     store.close()
     return job.id
 

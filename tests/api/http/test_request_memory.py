@@ -22,7 +22,7 @@ import httpx
 import pytest
 
 from api.security.permissions import TABLE
-from keepstep.client.transfer.upload_manifest import upload_id
+from keepstep.client.transfer.upload_manifest import make_upload_id
 from tests.api.conftest import TOKEN
 
 pytestmark = pytest.mark.slow
@@ -95,7 +95,7 @@ MANIFESTS: dict[str, tuple[int, Callable[[], bytes]]] = {
 def test_upload_manifests(measured: MeasuredServer, kind: str) -> None:
     status, make = MANIFESTS[kind]
     manifest = make()
-    assert measured.send("PUT", f"/api/v1/uploads/{upload_id('a', manifest)}", content=manifest).status_code == status
+    assert measured.send("PUT", f"/api/v1/uploads/{make_upload_id('a', manifest)}", content=manifest).status_code == status
 
 
 LONG_VALUE = {"parameters": {"A": ["x" * 1000]}}

@@ -25,14 +25,14 @@ from api.joining.pinned_server import PinnedServer
 from api.joining.tokens import parse_token
 from api.rest import examples
 from api.server.app import create_app
-from api.server.serve import Server, _tls
-from api.server.tls import with_own_certificate
+from api.server.serve import HttpServer, _tls_options
+from api.server.tls import ensure_certificate
 from keepstep.client.errors import ApiError, SettingsError
-from orchestrator.adapters.ray.cluster.cluster_record import Cluster
-from orchestrator.adapters.ray.cluster.network_node import Machine
+from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord
+from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 from orchestrator.core.model.entities import Node, NodeState
-from orchestrator.errors import Refused
-from orchestrator.settings import load
+from orchestrator.errors import RefusedError
+from orchestrator.settings import load_server_settings
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, Running
 from workers.health import storage_proof
@@ -82,14 +82,14 @@ class Site:
 
 @pytest.fixture
 def site(server: Running, tmp_path: Path) -> Iterator[Site]:
-    settings = with_own_certificate(load(tmp_path, host="first.test"))
+    settings = ensure_certificate(load_server_settings(tmp_path, host="first.test"))
     Path(settings.storage).mkdir(exist_ok=True)
     with socket.create_server((HOST, 0)) as listener, socket.create_server((HOST, 0)) as head:
         url, up = f"https://{HOST}:{listener.getsockname()[1]}", threading.Event()
-        embedded = Cluster("id", f"{HOST}:{head.getsockname()[1]}", RAY_TOKEN, "", 1)
+        embedded = ClusterRecord("id", f"{HOST}:{head.getsockname()[1]}", RAY_TOKEN, "", 1)
         gate = JoinGate(settings, server.control, url, lambda: embedded)
         app = create_app(server.control, TOKEN, join_gate=gate)
-        running = Server(connections.config(app, timeout_graceful_shutdown=1, **_tls(settings)), up.set)
+        running = HttpServer(connections.build_uvicorn_config(app, timeout_graceful_shutdown=1, **_tls_options(settings)), up.set)
         thread = threading.Thread(target=lambda: asyncio.run(running.serve(sockets=[listener])))
         thread.start()
         assert up.wait(60)
@@ -103,10 +103,10 @@ def test_one_token_admits_many_machines_without_a_proxy(site: Site, monkeypatch:
     invitation = site.admin.post("/api/v1/join-tokens", json=examples.BODIES["InvitationRequest"]).json()
     assert invitation["command"] == f"keepstep join {site.url} --token {invitation['token']}"
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
-    for machine in (Machine(gpus=0, name="rebooted", labels={"rack": "1"}), Machine("127.0.0.4", gpus=0, name="new")):
-        member = join_client.apply(site.url, invitation["token"], machine)
-        membership.save(site.folder, member)
-        assert (membership.load(site.folder).machine, member.ray_token) == (machine, RAY_TOKEN)
+    for machine in (MachineOptions(gpus=0, name="rebooted", labels={"rack": "1"}), MachineOptions("127.0.0.4", gpus=0, name="new")):
+        member = join_client.request_membership(site.url, invitation["token"], machine)
+        membership.save_membership(site.folder, member)
+        assert (membership.load_membership(site.folder).machine, member.ray_token) == (machine, RAY_TOKEN)
     assert (site.folder / membership.FILE).stat().st_mode & 0o077 == 0
     assert site.audit("NodeJoin") == [(name, 200, "passed all checks") for name in ("new", "rebooted")]
     assert os.listdir(member.storage) == []
@@ -187,8 +187,8 @@ def test_only_an_open_cluster_with_tls_admits_machines(server: Running, tmp_path
         "needs TLS": {"host": "first.test"},
     }
     for text, settings in cases.items():
-        with pytest.raises(Refused, match=text):
-            JoinGate(load(tmp_path, **settings), server.control, "", lambda: None).invite()
+        with pytest.raises(RefusedError, match=text):
+            JoinGate(load_server_settings(tmp_path, **settings), server.control, "", lambda: None).invite()
     assert server.http.post(messages.JOIN).json()["code"] == "cannot_join"
     assert "keepstep up --host ADDRESS" in keepstep("node", "add").stderr
 
@@ -197,7 +197,9 @@ def test_a_member_waits_without_server_or_secrets_and_runs_once(tmp_path: Path) 
     words = ["join", "--state-dir", str(tmp_path)]
     assert "has not joined a cluster" in keepstep(*words).stderr
     assert "URL: is missing" in keepstep(*words, "--cpus", "1").stderr
-    membership.save(tmp_path, membership.Membership(head="127.0.0.1:1", ray_token=RAY_TOKEN, storage="", machine=Machine()))
+    membership.save_membership(
+        tmp_path, membership.StoredMembership(head="127.0.0.1:1", ray_token=RAY_TOKEN, storage="", machine=MachineOptions())
+    )
     secrets = dict.fromkeys(("KEEPSTEP_JOIN_TOKEN", "KEEPSTEP_TOKEN", "KEEPSTEP_SECRETS_KEY", "KEEPSTEP_DATABASE_URL"), "secret")
     command = [sys.executable, "-m", "keepstep.cli.main", *words]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=os.environ | secrets) as process:
@@ -212,10 +214,10 @@ def test_a_member_waits_without_server_or_secrets_and_runs_once(tmp_path: Path) 
 
 
 def test_a_machine_does_not_continue_as_another_one_that_shares_its_home(tmp_path: Path) -> None:
-    own = membership.Membership(head="127.0.0.1:1", ray_token=RAY_TOKEN, storage="", machine=Machine())
+    own = membership.StoredMembership(head="127.0.0.1:1", ray_token=RAY_TOKEN, storage="", machine=MachineOptions())
     for changed in ("host_name", "machine_id"):
-        membership.save(tmp_path, own.model_copy(update={changed: "new"}))
-        assert membership.load(tmp_path).head == own.head
-    membership.save(tmp_path, own.model_copy(update={"host_name": "gpu-7", "machine_id": "other"}))
+        membership.save_membership(tmp_path, own.model_copy(update={changed: "new"}))
+        assert membership.load_membership(tmp_path).head == own.head
+    membership.save_membership(tmp_path, own.model_copy(update={"host_name": "gpu-7", "machine_id": "other"}))
     with pytest.raises(SettingsError, match="belongs to the machine gpu-7"):
-        membership.load(tmp_path)
+        membership.load_membership(tmp_path)

@@ -8,19 +8,19 @@ from typing import Any
 import numpy as np
 
 from keepstep.protocol.report import RankPhase, Source, StepTimes
-from orchestrator.core.actions import JobStep
-from orchestrator.core.ledger.idle_gpus import Capacity
-from orchestrator.core.model.entities import Event, Job
-from orchestrator.core.model.pace import Pace, Progress
-from orchestrator.core.model.periods import HOUR, Period, Share, scaled, stretch
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.ledger.idle_gpus import GpuCapacity
+from orchestrator.core.model.entities import Job, JobEvent
+from orchestrator.core.model.pace import JobPace, ProgressTotals
+from orchestrator.core.model.periods import HOUR, HardwareShare, LedgerPeriod, scale_buckets, stretch_periods
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.services.jobs.submission import new_job_id
 from tests.api.conftest import Running
 from tests.orchestrator import make
 from workers.contract.messages import CheckpointRecord, FailureClass, FollowUp, Incident, Outcome, RankReport, RankState
 from workers.contract.timesheet import Bucket
-from workers.metrics.history import History
-from workers.metrics.series import from_values
+from workers.metrics.history import SegmentStore
+from workers.metrics.series import build_series
 
 STEPS, LENGTH_S, GPUS = 1000, 3600, 100  # of each attempt
 SHARES = {Bucket.PRODUCTIVE: 0.72, Bucket.COMMUNICATION: 0.1, Bucket.DATA_WAIT: 0.14, Bucket.RECOVERY: 0.03, Bucket.STARTUP: 0.01}
@@ -46,22 +46,22 @@ def trained(server: Running, attempts: int = 2, ranks: int = 32, text: str = "gp
     """Save a job that is half done, with an incident and a checkpoint in each attempt. ``text`` goes wherever a user can put text."""
     store, start, steps = server.control.store, server.control.clock.now() - attempts * LENGTH_S, attempts * STEPS
     spec = make.spec(name=text, command=[text], labels={"team": text}, success={"steps": 2 * steps}, resources={"nodes": 4})
-    progress = Progress(steps, attempts * LENGTH_S)
+    progress = ProgressTotals(steps, attempts * LENGTH_S)
     job = make.job(JobState.RUNNING, new_job_id(), spec=spec, created_at=start, started_at=start, attempt=attempts, reason="Training")
-    job = replace(job, **{"step": steps, "best_step": steps, "metrics": {"loss": 2.281}, "pace": Pace(progress, progress), **changes})
-    store.add_job(job, Event(job.id, start, "Submitted", text), None, "")
+    job = replace(job, **{"step": steps, "best_step": steps, "metrics": {"loss": 2.281}, "pace": JobPace(progress, progress), **changes})
+    store.add_job(job, JobEvent(job.id, start, "Submitted", text), None, "")
     for number in range(1, attempts + 1):
         reports = tuple(rank(each, text, step=steps) for each in range(ranks if number == attempts else 2))
         job = store.save_step(_attempt(job, number, reports, text), server.control.leadership.require())
     every = np.linspace(1, steps, min(steps, 20_000)).round()
     loss = 2 + 9 / (every + 50) ** 0.3 + np.random.default_rng(0).normal(0, 0.04, len(every))
     metrics = {"loss": loss, text: np.where(every > 0.9 * steps, np.nan, every)}
-    series = {name: from_values(every, start + every * LENGTH_S / STEPS, values) for name, values in metrics.items()}
-    History(str(server.state_dir / "storage" / "jobs" / job.id)).write(1, 0, 1, series)
+    series = {name: build_series(every, start + every * LENGTH_S / STEPS, values) for name, values in metrics.items()}
+    SegmentStore(str(server.state_dir / "storage" / "jobs" / job.id)).write(1, 0, 1, series)
     return job
 
 
-def _attempt(job: Job, number: int, ranks: tuple[RankReport, ...], text: str) -> JobStep:
+def _attempt(job: Job, number: int, ranks: tuple[RankReport, ...], text: str) -> JobUpdate:
     start, step = job.created_at + (number - 1) * LENGTH_S, number * STEPS
     attempt = make.attempt(number=number, job_id=job.id, created_at=start, started_at=start + 36, ranks=ranks, message=text)
     if number < job.attempt:
@@ -71,19 +71,21 @@ def _attempt(job: Job, number: int, ranks: tuple[RankReport, ...], text: str) ->
     failed_at = start + (LENGTH_S - 36) / 2  # centered, so it gets its attempt's recovery wherever a full hour cuts the periods
     failure = incident(failed_at, job_id=job.id, attempt=number, generation=number, last_step=step - 500, stacks=stacks, **texts)
     saved = CheckpointRecord(job.id, number, number, step - 100, f"/{job.id}/{step}", 97 * 10**9, 1, len(ranks), start + 0.9 * LENGTH_S, 12)
-    periods = stretch([Period(0, start, (Share(GPUS, 0),))], start + LENGTH_S, STEPS)
-    booked = tuple(replace(period, buckets=scaled(SHARES, period.seconds)) for period in periods)
-    return JobStep(job, attempt, (Event(job.id, start, "Placed", f"attempt {number} on {text}"),), (failure,), (saved,), periods=booked)
+    periods = stretch_periods([LedgerPeriod(0, start, (HardwareShare(GPUS, 0),))], start + LENGTH_S, STEPS)
+    booked = tuple(replace(period, buckets=scale_buckets(SHARES, period.seconds)) for period in periods)
+    return JobUpdate(
+        job, attempt, (JobEvent(job.id, start, "Placed", f"attempt {number} on {text}"),), (failure,), (saved,), periods=booked
+    )
 
 
 def warn(server: Running, job: Job, *events: tuple[str, str, int]) -> Job:
     """Save events, given as (reason, message, generation)."""
-    saved = tuple(Event(job.id, server.control.clock.now(), reason, text, generation=generation) for reason, text, generation in events)
-    return server.control.store.save_step(JobStep(job, None, saved), server.control.leadership.require())
+    saved = tuple(JobEvent(job.id, server.control.clock.now(), reason, text, generation=generation) for reason, text, generation in events)
+    return server.control.store.save_step(JobUpdate(job, None, saved), server.control.leadership.require())
 
 
 def add_capacity(server: Running, hours: int, **gpus: int) -> None:
     """Record that the cluster had these GPUs in the last full ``hours``."""
-    this_hour, seconds = server.control.clock.now() // HOUR * HOUR, Capacity().plus(Capacity(**gpus, watched=1), HOUR)
+    this_hour, seconds = server.control.clock.now() // HOUR * HOUR, GpuCapacity().plus(GpuCapacity(**gpus, watched=1), HOUR)
     recorded = {(this_hour - HOUR * back, ()): seconds for back in range(1, hours + 1)}
     server.control.store.nodes.add_capacity(recorded, server.control.leadership.require())

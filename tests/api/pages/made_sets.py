@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import numpy as np
 
-from orchestrator.core.actions import JobStep
-from orchestrator.core.experiments.decision import Moves
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.experiments.decision import ExperimentDecision
 from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.conftest import Running
 from tests.orchestrator.core.experiments.made_trials import Figures, concluded, study
-from workers.metrics.history import History
-from workers.metrics.series import from_values
+from workers.metrics.history import SegmentStore
+from workers.metrics.series import build_series
 
 
 def swept(server: Running, text: str = "tune") -> str:
@@ -24,10 +24,10 @@ def swept(server: Running, text: str = "tune") -> str:
     control.set_loop.once()
     for job in control.store.open_jobs()[0]:
         if job.member_of == job_id:
-            loss = from_values(steps, steps, abs(float(job.spec.env["LR"]) - 2) + 9 / steps)
-            History(str(server.state_dir / "storage" / "jobs" / job.id)).write(1, 0, 1, {text: loss})
+            loss = build_series(steps, steps, abs(float(job.spec.env["LR"]) - 2) + 9 / steps)
+            SegmentStore(str(server.state_dir / "storage" / "jobs" / job.id)).write(1, 0, 1, {text: loss})
             ended = replace(job, state=JobState.SUCCEEDED, step=200, ended_at=control.clock.now())
-            control.store.save_step(JobStep(ended, None), control.leadership.require())
+            control.store.save_step(JobUpdate(ended, None), control.leadership.require())
     deadline = time.monotonic() + 60
     while control.set_loop.once():
         assert time.monotonic() < deadline
@@ -49,5 +49,5 @@ def studied(server: Running, kind: str, text: str = "llama", has_bars: bool = Tr
     job = server.control.service.job(server.submit(name=text, study={"kind": "preflight"})["id"])
     assert job.set_state is not None
     ended = replace(job, state=JobState.SUCCEEDED, message=found["message"], ended_at=server.control.clock.now())
-    server.control.store.sets.save(ended, Moves(job.set_state, findings=found), [], server.control.leadership.require())
+    server.control.store.sets.save(ended, ExperimentDecision(job.set_state, findings=found), [], server.control.leadership.require())
     return job.id

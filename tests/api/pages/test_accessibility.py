@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
-from orchestrator.core.access.permissions import AuditEntry
+from orchestrator.core.access.permissions import AuditRecord
 from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
+from orchestrator.core.nodes.plan import NodePlan, NodePlanInput, plan_nodes
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.histories import add_capacity, trained, warn
 from tests.api.pages.made_sets import studied, swept
@@ -67,7 +67,7 @@ def add_nodes(server: Running) -> None:
     sick = {LONG: (replace(fault(), since=now),), "node-6": (replace(fault("warn"), since=now),)}
     reports = {node.name: HealthReport(sick.get(node.name, ()), "", now) for node in nodes}
     for listed in (nodes, nodes[:-1]):
-        store.save(plan_nodes(NodeWorld(store.records(), listed, reports=reports), now), None)
+        store.save(plan_nodes(NodePlanInput(store.records(), listed, reports=reports), now), None)
     store.save(NodePlan(alarms={"breaker_since": now}), None)
     store.save_usage(dict.fromkeys(reports, usage), server.control.leadership.require(), now)
     server.control.nodes.acting_for(make.ANN).cordon("node-7", LONG)
@@ -80,7 +80,7 @@ def add_team(server: Running, job_id: str) -> None:
     ).raise_for_status()
     server.http.post(f"/api/v1/jobs/{LONG}0/cancel", headers={"KeepStep-Reason": LONG})
     text = "to make room, job-aaaaaaaaaaaa of project vision saves and waits, job-bbbbbbbbbbbb of project vision shrinks"
-    server.control.store.audit.add(AuditEntry(server.control.clock.now(), "keepstep", "Preempting", job_id, "default", detail=text))
+    server.control.store.audit.add(AuditRecord(server.control.clock.now(), "keepstep", "Preempting", job_id, "default", detail=text))
 
 
 def ugly_pages(server: Running) -> dict[str, str]:

@@ -10,12 +10,12 @@ import pytest
 from api.pages.views.feed import has_overcome
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.insights.feed import FeedItem
-from orchestrator.core.model.entities import Event
+from orchestrator.core.model.entities import JobEvent
 from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import NodeChange, NodeEvent, NodeRecord
+from orchestrator.core.nodes.records import NodeChange, NodeEventRecord, NodeRecord
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.orchestrator import make
@@ -40,17 +40,17 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
     for n in range(400):
         at = control.clock.now() - (400 - n) * 6000
         reasons = filter(None, ["Failure", "Recovered", RARE.get(n), *["CheckpointCommitted"] * 50])
-        events += [Event(job.id, at + later, reason, f"number {n}") for later, reason in enumerate(reasons)]
+        events += [JobEvent(job.id, at + later, reason, f"number {n}") for later, reason in enumerate(reasons)]
         figures = {"lost_steps": 1, "recovery_seconds": 3.0, "recovered_at": at + 3, "at_least": n == 4}
         incidents.append(incident(job, n, at=at, cause="signal" if n % 4 else "node_lost", action=FollowUp.RESTART, **figures))
-        losses += [NodeEvent(f"n{n}", at, "NodeLost", "gone")] * (n % 4 == 0)
+        losses += [NodeEventRecord(f"n{n}", at, "NodeLost", "gone")] * (n % 4 == 0)
     incidents[-1] = replace(incidents[-1], verification=Verification.DIFFERS, verification_detail="`model` differs")
-    events.append(Event(job.id, at, "ResumeDiffers", "`model` differs. Check it"))
-    events.append(Event(job.id, at - 1, "ReplicasDiffer", "", attempt=1, generation=9))
+    events.append(JobEvent(job.id, at, "ResumeDiffers", "`model` differs. Check it"))
+    events.append(JobEvent(job.id, at - 1, "ReplicasDiffer", "", attempt=1, generation=9))
     repair = Rollback("replicas_differ", 1, 9, good_step=50, bad_step=60, is_done=True)
-    events += [Event(job.id, at - 2, "GroupLost", text, attempt=n) for n in (1, 2, 3) for text in ("lost", "waiting")]
+    events += [JobEvent(job.id, at - 2, "GroupLost", text, attempt=n) for n in (1, 2, 3) for text in ("lost", "waiting")]
     job = replace(job, best_step=1000, checkpoint_step=1000, protection=replace(job.protection, rollbacks=(repair,)))
-    control.store.save_step(JobStep(job, None, tuple(events), incidents=tuple(incidents)), fence)
+    control.store.save_step(JobUpdate(job, None, tuple(events), incidents=tuple(incidents)), fence)
     returned = [NodeChange(NodeRecord(name, make.node(name), at), at) for name in ("n0", "n396")]
     for change in returned:
         change.set(ids=(change.record.seen.id,))
@@ -82,7 +82,7 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
 def test_people_get_plain_words_and_json_keeps_its_values(server: Running) -> None:
     job = server.control.store.job(server.submit()["id"])
     failure = incident(job, kind=FailureClass.UNKNOWN, restored_from=Source.NONE, resumed_step=0)
-    server.control.store.save_step(JobStep(job, None, (), incidents=(failure,)), server.control.leadership.require())
+    server.control.store.save_step(JobUpdate(job, None, (), incidents=(failure,)), server.control.leadership.require())
     assert re.search(" start .* cause unclear: ", keepstep("incidents", job.id).stdout)
     assert '"none"' in keepstep("incidents", job.id, "--json").stdout
 
@@ -103,4 +103,4 @@ def test_what_a_job_has_overcome(event: str, generation: int | None, state: JobS
     job = make.job(state, reason=reason)
     job = replace(job, protection=replace(job.protection, rollbacks=(Rollback("non_finite", 1, 2, 50, 60, is_done=True),)))
     item = FeedItem(1, 1.0, event, "", "month", job.id, state, attempt=1, generation=generation)
-    assert has_overcome(job, item, [Event(job.id, 2.0, "Diverged", "", attempt=1, generation=2)]) == is_over
+    assert has_overcome(job, item, [JobEvent(job.id, 2.0, "Diverged", "", attempt=1, generation=2)]) == is_over

@@ -15,7 +15,7 @@ from playwright.sync_api import Page, expect
 from api.http import security_headers
 from api.pages import app, polling, rendering
 from keepstep import Client
-from orchestrator.errors import NotFound, Unavailable
+from orchestrator.errors import NotFoundError, Unavailable
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.conftest import Visitor
 from tests.browser import browser, log_in
@@ -50,7 +50,7 @@ def sample(monkeypatch: pytest.MonkeyPatch) -> Sample:
         data.renders += 1
         if data.error:
             raise data.error
-        return rendering.page(request, rendering.TEMPLATES.from_string(TEMPLATE), rows=data.rows)
+        return rendering.render_page(request, rendering.TEMPLATES.from_string(TEMPLATE), rows=data.rows)
 
     monkeypatch.setattr(app, "ROUTERS", (router, *app.ROUTERS))
     return data
@@ -103,7 +103,7 @@ def test_errors_are_safe_pages(visitor: Visitor, stranger: Visitor, sample: Samp
     for path, sample.error, status, words in (
         ("/nothing", None, 404, "no page at this address"),
         (f"{PATH}?limit={HOSTILE}", None, 422, "limit"),
-        (PATH, NotFound("job_not_found", f"no job `{HOSTILE}` {HOSTILE}"), 404, "alert(1)"),
+        (PATH, NotFoundError("job_not_found", f"no job `{HOSTILE}` {HOSTILE}"), 404, "alert(1)"),
         (PATH, Unavailable("the database is down"), 503, "tries again"),
         (PATH, KeyError(), 500, "its log has the cause"),
     ):

@@ -10,7 +10,7 @@ import pytest
 from keepstep.client import Client
 from orchestrator.core.experiments.studies import rule
 from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
+from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
 from orchestrator.core.nodes.shared_storage import StorageProof
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
@@ -33,7 +33,7 @@ def cluster() -> SimCluster:
 
 def see_nodes(server: Running, cluster: SimCluster) -> None:
     store = server.control.store.nodes
-    store.save(plan_nodes(NodeWorld(store.records(), cluster.nodes()), server.control.clock.now()), None)
+    store.save(plan_nodes(NodePlanInput(store.records(), cluster.nodes()), server.control.clock.now()), None)
 
 
 def test_nodes_show_their_type(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
@@ -121,7 +121,7 @@ def test_a_dead_gpu_is_not_free_and_the_head_is_not_counted(server: Running, clu
     now = server.control.clock.now()
     nodes = [*cluster.nodes(), make.node("head", cpus=0, head=True)]
     reports = {"node0": HealthReport((replace(fault(), subject="GPU 1"),), "", now)}
-    store.save(plan_nodes(NodeWorld(store.records(), nodes, reports=reports), now), None)
+    store.save(plan_nodes(NodePlanInput(store.records(), nodes, reports=reports), now), None)
     assert "0/4 (1 faulty)" in keepstep("nodes").stdout
     page = visitor.get("/nodes").text
     assert "1 of 2 nodes needs you" in page
@@ -135,14 +135,14 @@ def test_each_job_of_a_comparison_gets_its_own_defaults(server: Running, cluster
     first, second = (common | {"resources": {"gpus_per_node": gpus}} for gpus in (2, 4))
     answer = server.http.post("/api/v1/jobs", json=first | {"study": {"kind": "compare", "others": [second]}})
     assert answer.status_code == 201, answer.text
-    trials = rule.planned(server.control.service.job(answer.json()["id"]).spec).values()
+    trials = rule.plan_study_trials(server.control.service.job(answer.json()["id"]).spec).values()
     assert {trial.resources.processes_per_node for trial in trials} == {2, 4}
 
 
 def test_a_node_says_what_it_cannot_check(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
     store, now, text = server.control.store.nodes, server.control.clock.now(), "GPUs: <b>[red]"
     reports = {"node0": HealthReport((), "", now, unavailable_checks=(text,))}
-    store.save(plan_nodes(NodeWorld(store.records(), cluster.nodes(), reports=reports), now), None)
+    store.save(plan_nodes(NodePlanInput(store.records(), cluster.nodes(), reports=reports), now), None)
     assert [node["unavailable_checks"] for node in Client().nodes()] == [[text], []]
     assert f"not checked {text}" in " ".join(keepstep("node", "get", "node0").stdout.split())
     assert "GPUs: &lt;b&gt;[red]" in visitor.get("/nodes/node0").text
@@ -151,5 +151,5 @@ def test_a_node_says_what_it_cannot_check(server: Running, cluster: SimCluster, 
 
 def test_a_node_without_the_storage_needs_a_person(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
     store, proofs = server.control.store.nodes, {"node0": StorageProof(CheckStatus.FAILED, "It is not shared.", "Mount it.")}
-    store.save(plan_nodes(NodeWorld(store.records(), cluster.nodes(), proofs=proofs), server.control.clock.now()), None)
+    store.save(plan_nodes(NodePlanInput(store.records(), cluster.nodes(), proofs=proofs), server.control.clock.now()), None)
     assert "1 of 2 nodes needs you" in visitor.get("/nodes").text

@@ -13,9 +13,9 @@ import pytest
 from api.http import threads
 from api.pages.routes import job as routes
 from keepstep.client import Client
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model.pace import Behind
+from orchestrator.core.model.pace import SnapshotLag
 from orchestrator.core.model.states import JobState
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.histories import incident, rank, trained
@@ -23,8 +23,8 @@ from tests.api.pages.page_text import missing, page_text
 from tests.api.server_state import set_prices
 from tests.browser import NARROW, browser
 from workers.contract.messages import FollowUp
-from workers.metrics.history import History
-from workers.metrics.series import from_values
+from workers.metrics.history import SegmentStore
+from workers.metrics.series import build_series
 
 LISTS = ("/incidents", "/attempts", "/ranks", "/checkpoints", "/events")
 
@@ -47,7 +47,7 @@ def test_a_running_job_and_its_incident(server: Running) -> None:
 
 
 def test_what_a_failure_would_cost(server: Running) -> None:
-    job = trained(server, pace=replace(trained(server).pace, behind=Behind(0, 1)))
+    job = trained(server, pace=replace(trained(server).pace, behind=SnapshotLag(0, 1)))
     expected = "If a rank fails now, the job repeats no finished step", "If a node fails, it repeats 1 step (about 4 s)"
     assert not missing(page_text(server, job.id), *expected)
 
@@ -71,7 +71,7 @@ def test_a_failed_job_leads_to_its_last_incident(server: Running) -> None:
     now = server.control.clock.now()
     job = trained(server, state=JobState.FAILED, reason="UserError", message="the reason", ended_at=now)
     last = incident(now, job_id=job.id, cause="exception", action=FollowUp.STOP, recovered_at=None, recovery_seconds=None, phases_ms={})
-    server.control.store.save_step(JobStep(job, None, incidents=(last,)), server.control.leadership.require())
+    server.control.store.save_step(JobUpdate(job, None, incidents=(last,)), server.control.leadership.require())
     assert not missing(page_text(server, job.id), "Rank 1 raised an exception. The job ended", "after 2 h", "See what failed")
     assert "This failure ended the job" in page_text(server, f"{job.id}/incidents/1/0")
 
@@ -79,7 +79,7 @@ def test_a_failed_job_leads_to_its_last_incident(server: Running) -> None:
 def test_an_incident_names_slow_loading_and_invents_no_recovery_time(server: Running) -> None:
     job, phases = trained(server), {"launch": 1000, "load": 75_000, "first_step": 0}
     last = incident(server.control.clock.now(), job_id=job.id, recovery_seconds=None, lost_steps=None, phases_ms=phases)
-    server.control.store.save_step(JobStep(job, None, incidents=(last,)), server.control.leadership.require())
+    server.control.store.save_step(JobUpdate(job, None, incidents=(last,)), server.control.leadership.require())
     text = page_text(server, f"{job.id}/incidents/1/0")
     assert not missing(text, "own loading took 1 min 15 s of 1 min 16 s", "recovery time are unknown", "Script loads")
     assert "back after" not in text
@@ -137,7 +137,7 @@ def test_long_names_fit_on_a_phone(server: Running) -> None:
 
 def test_hanging_storage_costs_only_the_curve(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routes, "FIRST_WAIT_S", 0.05)
-    job, back, pool = trained(server), threading.Event(), threads.metrics(None)
+    job, back, pool = trained(server), threading.Event(), threads.get_metrics_pool(None)
     try:
         for _ in range(2):
             pool._reserved.submit(back.wait)
@@ -149,8 +149,8 @@ def test_hanging_storage_costs_only_the_curve(server: Running, monkeypatch: pyte
 @pytest.mark.slow
 def test_many_long_metric_names_keep_the_page_small(server: Running) -> None:
     job, names = trained(server, 50), [f"{number:03}".ljust(255, "&") for number in range(498)]
-    series = from_values(np.array([50_001.0]), np.array([server.control.clock.now()]), np.ones(1))
-    History(str(server.state_dir / "storage" / "jobs" / job.id)).write(1, 0, 2, dict.fromkeys(names, series))
+    series = build_series(np.array([50_001.0]), np.array([server.control.clock.now()]), np.ones(1))
+    SegmentStore(str(server.state_dir / "storage" / "jobs" / job.id)).write(1, 0, 2, dict.fromkeys(names, series))
     for name in ("loss", names[-1]):
         answer = server.http.get(f"/jobs/{job.id}", params={"metric": name})
         assert len(answer.content) < 100_000
@@ -161,7 +161,7 @@ def test_roles_and_two_incidents_of_one_generation(server: Running) -> None:
     job, control = trained(server, attempts=1), server.control
     attempt = replace(control.store.open_jobs()[1][job.id], ranks=(rank(0, role="chief"), rank(1, role="worker")))
     alone = incident(job_id=job.id, generation=1, number=1, action=FollowUp.RESTART_RANK)
-    control.store.save_step(JobStep(job, attempt, incidents=(alone,)), control.leadership.require())
+    control.store.save_step(JobUpdate(job, attempt, incidents=(alone,)), control.leadership.require())
     assert not missing(page_text(server, job.id), "0 chief", "1 worker")
     assert "/incidents/1/1?number=1" in server.http.get(f"/jobs/{job.id}").text
     assert "Restart of one rank" in page_text(server, f"{job.id}/incidents/1/1?number=1")

@@ -9,7 +9,7 @@ import pytest
 from api.pages.views import job_actions
 from keepstep.schemas.drills import FAULTS
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import NoCluster, Running
@@ -20,16 +20,16 @@ from tests.api.server_state import change_job
 @pytest.mark.parametrize(
     ("state", "desired", "actions"),
     [
-        (JobState.PENDING, Desired.RUN, "suspend cancel"),
-        (JobState.RUNNING, Desired.RUN, "drill suspend cancel"),
-        (JobState.RUNNING, Desired.SUSPEND, "resume cancel"),
-        (JobState.RUNNING, Desired.CANCEL, ""),
-        (JobState.FAILED, Desired.RUN, "retry delete"),
+        (JobState.PENDING, DesiredJobState.RUN, "suspend cancel"),
+        (JobState.RUNNING, DesiredJobState.RUN, "drill suspend cancel"),
+        (JobState.RUNNING, DesiredJobState.SUSPEND, "resume cancel"),
+        (JobState.RUNNING, DesiredJobState.CANCEL, ""),
+        (JobState.FAILED, DesiredJobState.RUN, "retry delete"),
     ],
 )
-def test_a_job_offers_what_its_state_permits(state: JobState, desired: Desired, actions: str) -> None:
+def test_a_job_offers_what_its_state_permits(state: JobState, desired: DesiredJobState, actions: str) -> None:
     spec = JobSpec(name="a", framework="plain", command=("true",))
-    assert job_actions.offered(Job("job-a", "a", spec, state, "", "", 0.0, desired=desired)) == actions.split()
+    assert job_actions.list_job_actions(Job("job-a", "a", spec, state, "", "", 0.0, desired=desired)) == actions.split()
 
 
 def test_every_fault_has_a_description() -> None:
@@ -52,7 +52,7 @@ def test_confirmations_say_what_is_lost(server: Running, visitor: Visitor) -> No
         text = visitor.get(f"/jobs/{job}/{action}").text
         assert words in text
         assert "<img" not in text
-    assert server.control.service.job(job).desired is Desired.RUN
+    assert server.control.service.job(job).desired is DesiredJobState.RUN
 
 
 def test_actions_act_only_with_the_csrf_value(server: Running, visitor: Visitor) -> None:

@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from api.pages.charts.axes import DAY, Scale, time_ticks, value_scale, value_ticks
-from api.pages.charts.timeline import Mark, Point, Timeline, draw
+from api.pages.charts.axes import DAY, AxisScale, choose_time_ticks, choose_value_ticks, fit_value_scale
+from api.pages.charts.timeline import IncidentMarker, JobTimeline, TimelinePoint, draw_timeline
 from api.pages.views import incidents, performance
-from api.pages.views.headline import headline
-from api.pages.views.timeline import main_metric
+from api.pages.views.headline import build_headline
+from api.pages.views.timeline import choose_main_metric
 from keepstep.protocol.report import RankPhase, Source
 from orchestrator.core.ledger.cost_forecast import CostForecast
-from orchestrator.core.ledger.totals import Totals
-from orchestrator.core.model.pace import Pace, Progress
+from orchestrator.core.ledger.totals import LedgerTotals
+from orchestrator.core.model.pace import JobPace, ProgressTotals
 from orchestrator.core.model.states import JobState
 from tests.api.pages.histories import incident, rank
 from tests.orchestrator import make
@@ -44,30 +44,30 @@ def test_everything_has_a_description() -> None:
     ],
 )
 def test_value_ticks(values: list[float], ticks: list[float]) -> None:
-    assert value_ticks(value_scale(values)) == pytest.approx(ticks)
+    assert choose_value_ticks(fit_value_scale(values)) == pytest.approx(ticks)
 
 
 @pytest.mark.parametrize(
     ("start", "end", "labels"), [(5.1, 5.5, ["00:00:05"]), (DAY - 60, DAY + 400, ["23:59", "Jan 2"]), (0, 80 * DAY, ["Jan 1", "Jan 11"])]
 )
 def test_time_ticks(start: float, end: float, labels: list[str]) -> None:
-    assert [label for _, label in time_ticks(Scale(start, end))][:2] == labels
+    assert [label for _, label in choose_time_ticks(AxisScale(start, end))][:2] == labels
 
 
 @pytest.mark.parametrize("values", [[None], [0.0], [1.0, None, 1.0], [1e-45, 3e38], [-3e38, 3e38], [1.0, 1.0000001]])
 def test_any_values_can_be_drawn(values: list[float | None]) -> None:
-    points = [Point(step, step, value, value, value) for step, value in enumerate(values)]
-    assert not re.search(r"nan|inf|None", draw(Timeline(Scale(0, 3), {1: (0, 3)}, points=points)))
+    points = [TimelinePoint(step, step, value, value, value) for step, value in enumerate(values)]
+    assert not re.search(r"nan|inf|None", draw_timeline(JobTimeline(AxisScale(0, 3), {1: (0, 3)}, points=points)))
 
 
 def test_the_longest_of_crowded_incidents_is_drawn() -> None:
-    marks = [Mark(at, "restart", f"/incident-{at}", "", at == 57) for at in range(100)]
-    assert re.findall(r"/incident-\d+", draw(Timeline(Scale(0, 1e6), {}, marks=marks))) == ["/incident-57"]
+    marks = [IncidentMarker(at, "restart", f"/incident-{at}", "", at == 57) for at in range(100)]
+    assert re.findall(r"/incident-\d+", draw_timeline(JobTimeline(AxisScale(0, 1e6), {}, marks=marks))) == ["/incident-57"]
 
 
 @pytest.mark.parametrize(("names", "main"), [("acc loss a_loss", "loss"), ("eval_loss train/Loss", "train/Loss"), ("b a", "a"), ("", None)])
 def test_main_metric(names: str, main: str | None) -> None:
-    assert main_metric(names.split()) == main
+    assert choose_main_metric(names.split()) == main
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_main_metric(names: str, main: str | None) -> None:
     ],
 )
 def test_frequent_node(nodes: str, changes: dict[str, Any], found: object) -> None:
-    assert incidents.frequent_node([incident(blamed_node_name=name, **changes) for name in nodes]) == found
+    assert incidents.find_most_blamed_node([incident(blamed_node_name=name, **changes) for name in nodes]) == found
 
 
 @pytest.mark.parametrize(
@@ -97,15 +97,15 @@ def test_frequent_node(nodes: str, changes: dict[str, Any], found: object) -> No
     ],
 )
 def test_rank_state(changes: dict[str, Any], ended: bool, unreachable: bool, word: str) -> None:
-    assert performance.rank_state(rank(0, **changes), ended, unreachable)[1] == word
+    assert performance.describe_rank_state(rank(0, **changes), ended, unreachable)[1] == word
 
 
 def test_failed_and_slow_ranks_come_first() -> None:
-    rows = performance.rank_rows([*map(rank, range(30)), rank(30, exit_code=1, recent_times=None)])
-    assert [row.report.rank for row in performance.notable(rows, 2)] == [30, 22]
+    rows = performance.build_rank_rows([*map(rank, range(30)), rank(30, exit_code=1, recent_times=None)])
+    assert [row.report.rank for row in performance.pick_notable_ranks(rows, 2)] == [30, 22]
 
 
 @pytest.mark.parametrize(("step_s", "silent_s", "quiet_s"), [(1, 30, None), (1, 90, 90), (60, 90, None)])
 def test_only_an_unusual_pause_is_mentioned(step_s: float, silent_s: float, quiet_s: float | None) -> None:
-    job = make.job(JobState.RUNNING, pace=Pace(recent=Progress(1, step_s)))
-    assert headline(job, Totals(), CostForecast(), [rank(0, step_at=make.NOW - silent_s)], make.NOW).quiet_s == quiet_s
+    job = make.job(JobState.RUNNING, pace=JobPace(recent=ProgressTotals(1, step_s)))
+    assert build_headline(job, LedgerTotals(), CostForecast(), [rank(0, step_at=make.NOW - silent_s)], make.NOW).quiet_s == quiet_s

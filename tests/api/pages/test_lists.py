@@ -12,12 +12,12 @@ import pytest
 from markupsafe import Markup
 
 from api.http import threads
-from api.pages.charts.strips import barcode, rail
+from api.pages.charts.strips import draw_capacity_strip, draw_progress_bar
 from api.pages.views import job_list, nodes
 from orchestrator.core.model.entities import NodeState, Wish
 from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
-from orchestrator.core.nodes.records import Cordon, NodeRecord
+from orchestrator.core.nodes.plan import NodePlan, NodePlanInput, plan_nodes
+from orchestrator.core.nodes.records import NodeCordon, NodeRecord
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
 from tests.api.pages.histories import trained
@@ -46,7 +46,7 @@ def link(answer: httpx.Response, words: str) -> str:
 
 def sicken(server: Running, listed: Any, name: str, **texts: str) -> None:
     store, reports = server.control.store.nodes, {name: HealthReport((replace(fault(), **texts),), "", 0)}
-    store.save(plan_nodes(NodeWorld(store.records(), listed, reports=reports), server.control.clock.now()), None)
+    store.save(plan_nodes(NodePlanInput(store.records(), listed, reports=reports), server.control.clock.now()), None)
 
 
 def test_an_empty_cluster_says_so(visitor: Visitor) -> None:
@@ -97,7 +97,7 @@ def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCl
 
 def test_numbers_in_node_names_sort_by_value(server: Running, visitor: Visitor) -> None:
     names = ["r2-n2", "r2-n10", "r10-n1"]
-    server.control.store.nodes.save(plan_nodes(NodeWorld({}, [replace(make.node(name), name=name) for name in names]), make.NOW), None)
+    server.control.store.nodes.save(plan_nodes(NodePlanInput({}, [replace(make.node(name), name=name) for name in names]), make.NOW), None)
     assert re.findall(r"r\d+-n\d+", text(visitor.get("/nodes"))) == names
 
 
@@ -159,27 +159,27 @@ def test_hostile_text_stays_text(server: Running, visitor: Visitor, cluster: Sim
 )
 def test_what_a_row_says(state: str, facts: dict[str, Any], progress: str, why: str) -> None:
     job = make.job(JobState(state), message="one; two", spec=make.spec(success={"steps": 1000}), **facts)
-    assert (job_list.progress(job), job_list.why(job, make.NOW)) == (progress, why)
+    assert (job_list.describe_progress(job), job_list.explain_state(job, make.NOW)) == (progress, why)
 
 
 def test_capacity_counts_gpus_if_there_are_any() -> None:
     records = [
         NodeRecord("a", make.node("a", cpus=4, free_cpus=2.5), 0),
         NodeRecord("b", make.node("b", gpus=8, free_gpus=3), 0),
-        NodeRecord("c", make.node("c", gpus=8, free_gpus=6), 0, manual=Cordon(Wish.CORDONED, "ann", "fan", 0)),
+        NodeRecord("c", make.node("c", gpus=8, free_gpus=6), 0, manual=NodeCordon(Wish.CORDONED, "ann", "fan", 0)),
         NodeRecord("d", make.node("d", gpus=4, state=NodeState.UNREACHABLE), 0),
     ]
-    assert nodes.capacity(records).total == {"used": 7, "free": 3, "sick": 6, "none": 4}
-    assert nodes.capacity(records[:1]).total == {"used": 2, "free": 2}
+    assert nodes.summarize_capacity(records).total == {"used": 7, "free": 3, "sick": 6, "none": 4}
+    assert nodes.summarize_capacity(records[:1]).total == {"used": 2, "free": 2}
 
 
 def test_a_cell_shows_the_worst_condition_of_its_gpu() -> None:
     conditions = (fault("warn"), fault(), replace(fault("warn"), subject="GPU 1"), replace(fault("record"), subject="GPU 2"))
     usage = Usage(gpus=(GpuUsage(1, busy_percent=90), GpuUsage(2, busy_percent=0)))
-    cells = nodes.gpu_cells(NodeRecord("a", make.node("a", gpus=4), 0, reported=conditions), usage)
+    cells = nodes.build_gpu_cells(NodeRecord("a", make.node("a", gpus=4), 0, reported=conditions), usage)
     assert [cell.text for cell in cells.values()] == ["fault", "90!", "0", "\N{EN DASH}"]
 
 
 def test_charts_stay_small() -> None:
-    assert len(barcode(nodes.capacity([NodeRecord(str(n), make.node("a", gpus=8), 0) for n in range(1000)]))) < 1000
-    assert len(rail(9000, 10_000, range(9000))) < 1000
+    assert len(draw_capacity_strip(nodes.summarize_capacity([NodeRecord(str(n), make.node("a", gpus=8), 0) for n in range(1000)]))) < 1000
+    assert len(draw_progress_bar(9000, 10_000, range(9000))) < 1000

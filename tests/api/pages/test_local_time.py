@@ -8,11 +8,11 @@ from contextvars import copy_context
 import pytest
 from playwright.sync_api import expect
 
-from api.pages.charts.axes import Scale, time_ticks
+from api.pages.charts.axes import AxisScale, choose_time_ticks
 from api.pages.formats import DAY, when
-from api.pages.time_zone import COOKIE, ZONE, zone_of
-from orchestrator.core.actions import JobStep
-from orchestrator.core.model.entities import Event
+from api.pages.time_zone import COOKIE, ZONE, parse_zone_cookie
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.entities import JobEvent
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
 from tests.api.pages.histories import trained
@@ -25,20 +25,20 @@ from tests.browser import browser
 )
 def test_today_is_the_readers_day(cookie: str, expected: str) -> None:
     request = copy_context()
-    request.run(ZONE.set, zone_of(cookie))
+    request.run(ZONE.set, parse_zone_cookie(cookie))
     assert request.run(when, DAY - 3600, DAY + 3600) == expected
 
 
 def test_ticks_are_round_in_the_readers_zone() -> None:
     request = copy_context()
-    request.run(ZONE.set, zone_of("Old/Name:330"))
-    assert request.run(time_ticks, Scale(17 * 3600, 24 * 3600))[:2] == [(17.5 * 3600, "23:00"), (18.5 * 3600, "Jan 2")]
+    request.run(ZONE.set, parse_zone_cookie("Old/Name:330"))
+    assert request.run(choose_time_ticks, AxisScale(17 * 3600, 24 * 3600))[:2] == [(17.5 * 3600, "23:00"), (18.5 * 3600, "Jan 2")]
 
 
 def test_readers_in_two_zones_do_not_share_a_poll(server: Running, visitor: Visitor) -> None:
     job = trained(server)
-    late = (Event(job.id, 7200, "Recovering", "the effect"), Event(job.id, 3600, "Failure", "the cause"))
-    server.control.store.save_step(JobStep(job, None, late), server.control.leadership.require())
+    late = (JobEvent(job.id, 7200, "Recovering", "the effect"), JobEvent(job.id, 3600, "Failure", "the cause"))
+    server.control.store.save_step(JobUpdate(job, None, late), server.control.leadership.require())
     for cookie, day in (("UTC:0", "Jan 1, 1970"), ("America/Denver:-420", "Dec 31, 1969")):
         visitor.cookies.set(COOKIE, cookie)
         page = visitor.poll(f"/jobs/{job.id}/events").text

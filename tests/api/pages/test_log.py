@@ -58,7 +58,7 @@ def test_long_lines_keep_the_page_small(server: Running, visitor: Visitor) -> No
 
 
 def test_storage_that_hangs_is_named(server: Running, visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
-    logs, pool, back = Logs(server), threads.logs(None), threading.Event()
+    logs, pool, back = Logs(server), threads.get_logs_pool(None), threading.Event()
     monkeypatch.setattr("api.pages.routes.log.WAIT_S", 0.5)
     for _ in range(threads.LOG_THREADS):
         pool._reserved.submit(back.wait, 30)

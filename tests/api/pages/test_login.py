@@ -13,7 +13,7 @@ import pytest
 
 from api.http import connections
 from api.pages.app import ROUTERS
-from api.pages.routes.login import destination
+from api.pages.routes.login import choose_redirect_path
 from api.security import auth, credentials, sessions
 from keepstep import Client
 from orchestrator.adapters.db.repositories.tickets import KEEP_S
@@ -60,12 +60,12 @@ def test_sign_in_and_out(stranger: Visitor) -> None:
 
 @pytest.mark.parametrize("wanted", ["", "//evil.test", "/\\evil.test", "/\t/evil.test", "https://evil.test", "javascript:1", "/a\r\nb: c"])
 def test_the_login_leads_to_no_other_site(wanted: str) -> None:
-    assert destination(wanted) == "/jobs"
+    assert choose_redirect_path(wanted) == "/jobs"
 
 
 def test_every_kind_of_guess_is_refused_and_delayed(server: Running, stranger: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(credentials, "REFUSE_S", 0.1)
-    ours, theirs = (credentials.Credentials(token, server.control) for token in (TOKEN, "the token of another server"))
+    ours, theirs = (credentials.CredentialVerifier(token, server.control) for token in (TOKEN, "the token of another server"))
     assert ours.sessions.cookie != theirs.sessions.cookie
     answers = [(stranger.sign_in("é"), 403)]
     answers += [

@@ -8,12 +8,12 @@ from datetime import datetime
 
 import pytest
 
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model.cost_limits import CostLimit
-from orchestrator.core.model.entities import Event
-from orchestrator.core.model.pace import Pace, Progress
-from orchestrator.core.model.periods import HOUR, Meter, Period, Share
+from orchestrator.core.model.entities import JobEvent
+from orchestrator.core.model.pace import JobPace, ProgressTotals
+from orchestrator.core.model.periods import HOUR, AttemptMeter, HardwareShare, LedgerPeriod
 from orchestrator.core.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
@@ -35,22 +35,22 @@ def moved_job(server: Running) -> None:
     The fault costs 7: 4 while the replacement warms up, and 3 during the move."""
     set_prices(server, Price(gpu_hour=HOUR / 10))
     start = make.NOW
-    training = Share(2, 0)
-    replacing = (training, Share(1, 0, booked_as=Bucket.RECOVERY))
+    training = HardwareShare(2, 0)
+    replacing = (training, HardwareShare(1, 0, booked_as=Bucket.RECOVERY))
     periods = (
-        Period(0, start, (training,), 275, {Bucket.STARTUP: 15, Bucket.UNMEASURED: 100, Bucket.PRODUCTIVE: 160}, 160),
-        Period(1, start + 275, (training, Share(1, 0, booked_as=Bucket.SPARE)), 100, {Bucket.PRODUCTIVE: 100}, 100),
-        Period(2, start + 375, replacing, 40, {Bucket.PRODUCTIVE: 40}, 40),
-        Period(3, start + 415, replacing, 10, {Bucket.RECOVERY: 10}),
+        LedgerPeriod(0, start, (training,), 275, {Bucket.STARTUP: 15, Bucket.UNMEASURED: 100, Bucket.PRODUCTIVE: 160}, 160),
+        LedgerPeriod(1, start + 275, (training, HardwareShare(1, 0, booked_as=Bucket.SPARE)), 100, {Bucket.PRODUCTIVE: 100}, 100),
+        LedgerPeriod(2, start + 375, replacing, 40, {Bucket.PRODUCTIVE: 40}, 40),
+        LedgerPeriod(3, start + 415, replacing, 10, {Bucket.RECOVERY: 10}),
     )
-    pace = Pace(Progress(300, 300), Progress(300, 300))
+    pace = JobPace(ProgressTotals(300, 300), ProgressTotals(300, 300))
     spec = make.spec(success={"steps": 1000})
     job = make.job(JobState.RUNNING, JOB, spec=spec, attempt=1, step=300, pace=pace, started_at=start, cost_limit=CostLimit(120.1))
-    meter = Meter(server.control.clock.now() + HOUR, periods[-1:])  # so no time is unbooked, however slow the test is
+    meter = AttemptMeter(server.control.clock.now() + HOUR, periods[-1:])  # so no time is unbooked, however slow the test is
     attempt = make.attempt(job_id=JOB, created_at=start, meter=meter)
     fault = replace(incident(start + 416, job_id=JOB, action=FollowUp.REPLACE), recovered_at=start + 425)
-    server.control.store.add_job(job, Event(JOB, start, "Submitted", ""), None, "")
-    server.control.store.save_step(JobStep(job, attempt, incidents=(fault,), periods=periods), server.control.leadership.require())
+    server.control.store.add_job(job, JobEvent(JOB, start, "Submitted", ""), None, "")
+    server.control.store.save_step(JobUpdate(job, attempt, incidents=(fault,), periods=periods), server.control.leadership.require())
 
 
 def read_page(visitor: Visitor, path: str) -> str:

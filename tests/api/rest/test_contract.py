@@ -25,9 +25,9 @@ from schemathesis.specs.openapi.checks import (
 
 from api.rest.routes import health
 from keepstep.snapshot.formats.checkpoint_format import FOLDER, MANIFEST, folder_name
-from orchestrator.core.actions import JobStep
-from orchestrator.core.lifecycle.group_spec import group_spec
-from orchestrator.core.model.entities import Attempt, Event
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.lifecycle.group_spec import build_group_spec
+from orchestrator.core.model.entities import Attempt, JobEvent
 from orchestrator.core.model.states import AttemptState, JobState
 from tests.api.conftest import TOKEN, Running
 from tests.api.server_state import change_job
@@ -81,14 +81,14 @@ def fill(server: Running, cluster: SimCluster) -> list[str]:
             unreachable_since=T0, open_incidents=(incident(job),), ended_at=T0 if state.final else None,
         )  # fmt: skip
         attempt = Attempt(job_id, 2, AttemptState.ENDED, (NodePlace(0, "node0"),), 1, 0, 2, T0, ranks=(rank(0), rank(1)), ended_at=T0)
-        events = (Event(job_id, T0, "RankKilled", "killed \ud800", "attempt-2", 1, 2, 3, 1),)
+        events = (JobEvent(job_id, T0, "RankKilled", "killed \ud800", "attempt-2", 1, 2, 3, 1),)
         folder = server.state_dir / "storage" / "jobs" / job_id / FOLDER / folder_name(STEP, 2, 3)
         folder.mkdir(parents=True)
         (folder / MANIFEST).write_text("{")
         made = checkpoint(job, STEP, url=str(folder))
-        server.control.store.save_step(JobStep(known, attempt, events, (incident(job),), (made,)), server.control.leadership.require())
+        server.control.store.save_step(JobUpdate(known, attempt, events, (incident(job),), (made,)), server.control.leadership.require())
         if state is JobState.RUNNING:
-            group = SimGroup(group_spec(known, attempt, server.control.roots), 1, cluster.clock.now(), cluster.dice, cluster.storage)
+            group = SimGroup(build_group_spec(known, attempt, server.control.roots), 1, cluster.clock.now(), cluster.dice, cluster.storage)
             cluster.groups[group.key] = group
             while not group.ranks:
                 cluster.clock.at += 1

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 import pytest
 
 from api.rest import event_stream
-from keepstep.client.transport import StreamEvent, Transport
-from orchestrator.core.model.entities import Event
+from keepstep.client.transport import HttpTransport, StreamEvent
+from orchestrator.core.model.entities import JobEvent
 from tests.api.conftest import TOKEN, Running
 
 
 def follow(server: Running, job: str, since: str | None = None) -> Iterator[StreamEvent]:
-    client = Transport(server.address, TOKEN)
+    client = HttpTransport(server.address, TOKEN)
     try:
         yield from client.follow(f"/jobs/{job}/events", since)
     finally:
@@ -43,7 +43,7 @@ def test_characters_that_end_lines_elsewhere_are_sent_as_they_are(server: Runnin
     text = "one\u0085two\u2028three\u2029four\x0bfive\x0c\x1c\x1d\x1e six"
     found = server.control.store.job(job["id"])
     assert found is not None
-    server.control.store.save_intent(found, Event(found.id, 1.0, "AnyReason", text))
+    server.control.store.save_intent(found, JobEvent(found.id, 1.0, "AnyReason", text))
     messages = [event.data["message"] for event in itertools.islice(follow(server, job["id"]), 2)]
     assert messages[1] == text
 

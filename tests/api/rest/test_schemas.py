@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from api.rest.serializers.jobs import rank_answer
+from api.rest.serializers.jobs import serialize_rank
 from api.rest.serializers.nodes import HISTORY
 from keepstep.protocol.report import ErrorReport
 from orchestrator.adapters.storage.log_search import MAX_CHARACTERS
@@ -14,7 +14,7 @@ from workers.contract.timesheet import Bucket
 
 def test_a_ranks_exception_is_shown_as_text() -> None:
     error = ErrorReport("ValueError", "no", "Traceback ...", "train.py:3 in main", raised_by_keepstep=True)
-    shown = rank_answer(RankReport(0, 0, "n0", 0, 1, 17, RankState.EXITED, exit_code=1, error=error))
+    shown = serialize_rank(RankReport(0, 0, "n0", 0, 1, 17, RankState.EXITED, exit_code=1, error=error))
     assert shown["error"] == {"type": "ValueError", "message": "no", "traceback": "Traceback ...", "place": "train.py:3 in main"}
 
 

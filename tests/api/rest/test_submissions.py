@@ -21,7 +21,7 @@ from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 from tests.api.curl_guide import ROOT
 from tests.api.server_state import change_job
-from workers.preparation.bundle import unpack
+from workers.preparation.bundle import unpack_bundle
 
 JOBS = "/api/v1/jobs"
 SPEC = "name: a\nframework: plain\ncommand: [python, train.py, 0.10]\n"
@@ -78,7 +78,7 @@ def test_names_survive_a_zip_that_does_not_state_their_encoding(server: Running,
     name = "übung.py".encode(encoding)
     code = zipped("#" * len(name)).replace(b"#" * len(name), name)
     job = post(server, "framework: plain\ncommand: python übung.py", code).raise_for_status().json()
-    unpack(str(server.state_dir / "storage/bundles" / f"{job['spec']['bundle']}.zip"), tmp_path / "work")
+    unpack_bundle(str(server.state_dir / "storage/bundles" / f"{job['spec']['bundle']}.zip"), tmp_path / "work")
     assert [file.name for file in (tmp_path / "work").iterdir()] == ["übung.py"]
 
 

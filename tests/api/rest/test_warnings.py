@@ -8,7 +8,7 @@ from sqlalchemy import update
 
 from keepstep.client import Client
 from keepstep.protocol.verification import Verification
-from orchestrator.adapters.db.engine import writing
+from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.tables import INCIDENTS
 from orchestrator.core.insights.job_warnings import MAX_PER_REASON
 from orchestrator.core.model.entities import Job
@@ -60,7 +60,7 @@ def test_an_incident_in_doubt_does_not_claim_its_lost_steps(server: Running) -> 
 def test_every_view_of_an_incident_shows_its_verification(server: Running) -> None:
     job, store = succeeded(server), server.control.store
     verdict = {"verification": Verification.CLOSE, "verification_detail": "Step 9 of <net> is off by 0.1 %", "verification_steps": 1}
-    with writing(store._engine) as connection:
+    with write_transaction(store._engine) as connection:
         connection.execute(update(INCIDENTS).filter_by(job_id=job.id, generation=1).values(verdict))
     verified, waiting = Client().incidents(job.id)
     assert (verified.items() >= verdict.items(), waiting["verification"]) == (True, None)
@@ -72,7 +72,7 @@ def test_every_view_of_an_incident_shows_its_verification(server: Running) -> No
 def test_a_differing_resume_puts_the_incident_before_it_in_doubt(server: Running) -> None:
     job = succeeded(server, ("ResumeDiffers", "Step 9 differs. Pass the state", 2), ("ResumeDiffers", "Step 70 differs", 5)).id
     verdict = {"verification": Verification.DIFFERS, "verification_detail": "Step 9 differs"}
-    with writing(server.control.store._engine) as connection:
+    with write_transaction(server.control.store._engine) as connection:
         connection.execute(update(INCIDENTS).filter_by(job_id=job, generation=1).values(verdict))
     assert [incident["warnings"] for incident in Client().incidents(job)] == [Client().get(job)["warnings"][:1], []]
 

@@ -11,7 +11,7 @@ import pytest
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 
-from orchestrator.adapters.db.engine import writing
+from orchestrator.adapters.db.engine import write_transaction
 from tests.api.security.conftest import Team
 
 pytestmark = pytest.mark.slow
@@ -29,7 +29,10 @@ def migrate_again(team: Team) -> None:
     """Forget the creators, as in a database of release 0.2, and let the migration find them."""
     (file,) = (Path(__file__).parents[3] / "migrations/versions").glob("*_creators.py")
     migration = runpy.run_path(str(file))
-    with writing(team.server.control.store.outbox._engine) as connection, Operations.context(MigrationContext.configure(connection)):
+    with (
+        write_transaction(team.server.control.store.outbox._engine) as connection,
+        Operations.context(MigrationContext.configure(connection)),
+    ):
         migration["downgrade"]()
         migration["upgrade"]()
 

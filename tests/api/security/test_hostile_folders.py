@@ -14,12 +14,12 @@ import httpx
 import pytest
 import xxhash
 
-from orchestrator.adapters.storage.logs import LogStore, read
+from orchestrator.adapters.storage.logs import LogStore, read_log
 from tests.api.conftest import Running
 from tests.api.job_logs import Logs
 from tests.api.server_state import job as job  # a fixture
-from workers.checkpoint.catalog import stage
-from workers.contract.agent_messages import Unfit
+from workers.checkpoint.catalog import stage_checkpoint
+from workers.contract.agent_messages import RestoreRejection
 from workers.contract.messages import CheckpointRecord
 from workers.storage.folders import Untrusted, open_folder
 
@@ -141,7 +141,7 @@ def test_a_log_that_becomes_a_link_after_it_was_listed(tmp_path: Path) -> None:
     log.unlink()
     log.symlink_to(tmp_path / "secret")
     with pytest.raises(OSError, match="is not a plain file"):
-        read(parts, None, 100)
+        read_log(parts, None, 100)
 
 
 def test_links_above_the_folder_of_a_job_are_the_operators(tmp_path: Path) -> None:
@@ -172,6 +172,6 @@ def test_staging_writes_no_file_outside_of_shared_memory(job: tuple[str, list[Ch
     (tmp_path / "outside").mkdir()
     rewritten(files=[file("../../outside/rank-0.safetensors")])(Path(url), tmp_path)
     (tmp_path / "shm").mkdir(exist_ok=True)
-    problem = stage(url, tmp_path / "shm", "staged", [0], 1)
+    problem = stage_checkpoint(url, tmp_path / "shm", "staged", [0], 1)
     assert problem is not None
-    assert (problem.why, list((tmp_path / "outside").iterdir())) == (Unfit.DAMAGED, [])
+    assert (problem.why, list((tmp_path / "outside").iterdir())) == (RestoreRejection.DAMAGED, [])

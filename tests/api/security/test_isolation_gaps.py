@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 from keepstep.cli.main import app
 from orchestrator.adapters.storage import access
 from orchestrator.core.access.isolation import IsolationSupport, isolation_gaps
-from orchestrator.core.access.permissions import User, UserRole
+from orchestrator.core.access.permissions import UserRecord, UserRole
 from orchestrator.core.model.projects import Project
 from tests.api.conftest import TOKEN
 from tests.api.security.conftest import Team
@@ -33,12 +33,12 @@ PROJECTS = [Project("default"), Project("a", unix_user="one"), Project("b", unix
     ],
 )
 def test_gaps(role: str, project: str, object_store: bool, words: list[str]) -> None:
-    gaps = isolation_gaps(PROJECTS, [User("ann", UserRole(role), (project,), 0.0)], IsolationSupport(False, object_store))
+    gaps = isolation_gaps(PROJECTS, [UserRecord("ann", UserRole(role), (project,), 0.0)], IsolationSupport(False, object_store))
     assert all(part in gap for part, gap in zip(words, gaps, strict=True))
 
 
 def test_there_is_no_gap_where_nodes_switch_users() -> None:
-    assert isolation_gaps(PROJECTS, [User("ann", UserRole.SUBMITTER, ("default", "a"), 0.0)], IsolationSupport(True)) == []
+    assert isolation_gaps(PROJECTS, [UserRecord("ann", UserRole.SUBMITTER, ("default", "a"), 0.0)], IsolationSupport(True)) == []
 
 
 @pytest.mark.parametrize(("uid", "words"), [(1000, "can read the admin's token"), (0, "set KEEPSTEP_STORAGE")])
@@ -74,6 +74,6 @@ def test_other_users_reach_only_what_is_shared_by_name_also_after_a_restart() ->
             folder.mkdir(mode=0o700)
             (folder / "file").touch()
         access.share_by_name(str(shared))
-        access.close_storage(url)
+        access.restrict_storage(url)
         assert set(open_to_nobody(Path(url).rglob("*"))) == {job.parent, shared, shared / "file"}
-        assert access.access_problem(url) is None
+        assert access.find_access_problem(url) is None

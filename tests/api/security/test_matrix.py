@@ -67,7 +67,7 @@ def test_each_route_refuses_who_may_not(team: Team, role: str, of_pages: bool) -
         path = re.sub(
             r"\{(\w+)(:\w+)?\}", lambda match, job=jobs[project]: job if match[1] == "ref" else VALUES.get(match[1], "1"), template
         )
-        assert permissions.needs(method, path).is_listed, template
+        assert permissions.find_access_rule(method, path).is_listed, template
         if of_pages:
             fields = {"drill": {"fault": "kill"}, "limit": {"max_cost": "5"}}.get(path.rpartition("/")[2], {"stage": "edit"})
             answer = browser.request(method, path, data={"csrf": csrf} | fields)

@@ -12,7 +12,7 @@ from starlette.types import Message, Receive, Scope, Send
 from api.pages.polling import PollCache
 from api.pages.rendering import POLL
 from api.security import auth
-from orchestrator.principal import SERVER, OnBehalf, Principal
+from orchestrator.principal import SERVER, Principal, ScopedService
 from tests.api.conftest import Running
 from tests.simulation.clock import SimClock
 
@@ -27,7 +27,7 @@ def test_every_use_case_acts_for_the_principal_of_its_own_request(server: Runnin
 def list_acting_users(holder: object) -> set[str]:
     users = set()
     for part in vars(holder).values():
-        if isinstance(part, OnBehalf):
+        if isinstance(part, ScopedService):
             users.add(part.principal.user)
             users.update(list_acting_users(part))
     return users
@@ -47,7 +47,7 @@ def test_no_route_reaches_around_its_use_cases() -> None:
 
 def test_only_polls_of_the_same_user_share_an_answer() -> None:
     async def page(scope: Scope, receive: Receive, send: Send) -> None:
-        await HTMLResponse(auth.principal_of(scope).actor)(scope, receive, send)
+        await HTMLResponse(auth.get_principal(scope).actor)(scope, receive, send)
 
     cache, sent = PollCache(page, SimClock()), list[Message]()
 

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.core.lifecycle.group_spec import group_spec
-from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.lifecycle.group_spec import build_group_spec
+from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import JobState
 from orchestrator.services.accounts.project_users import ProjectUsers
 from orchestrator.services.jobs.submission import new_job_id
-from orchestrator.settings import load
+from orchestrator.settings import load_server_settings
 from tests.api.conftest import Running
 from tests.api.security.conftest import Team
 from tests.api.server_state import change_job, store_checkpoints
@@ -28,7 +28,7 @@ def list_uids(server: Running) -> dict[str, int | None]:
 def store_job(server: Running, **fields: str) -> Job:
     """Store a job as release 0.2 did, without a look at its project's user."""
     job = replace(server.control.service.job(server.submit()["id"]), id=new_job_id(), **fields)
-    return server.control.store.add_job(job, Event(job.id, 0.0, "Submitted", ""), None, job.id)[0]
+    return server.control.store.add_job(job, JobEvent(job.id, 0.0, "Submitted", ""), None, job.id)[0]
 
 
 def choose_user(server: Running, job: Job) -> UnixUser | None:
@@ -41,7 +41,7 @@ def retry_job(server: Running, job_id: str, changes: dict[str, str]) -> GroupSpe
     change_job(server, job_id, state=JobState.FAILED)
     answer = server.http.post(f"/api/v1/jobs/{job_id}/retry", json={"set": changes})
     retry = control.service.job(answer.raise_for_status().json()["id"])
-    spec = group_spec(retry, attempt(), control.roots)
+    spec = build_group_spec(retry, attempt(), control.roots)
     return ProjectUsers(control.store, control.roots, range(5000, 5001)).with_user(spec)
 
 
@@ -107,4 +107,4 @@ def test_a_job_is_refused_when_no_uid_is_left(server: Running) -> None:
 @pytest.mark.parametrize("text", ["0-100", "6000-5000", "60000-70000", "5000", "70000-4294967295"])
 def test_a_dangerous_range_is_refused(tmp_path: Path, text: str) -> None:
     with pytest.raises(SettingsError, match=r"project_uids.*FIRST-LAST"):
-        load(tmp_path, project_uids=text)
+        load_server_settings(tmp_path, project_uids=text)

@@ -12,7 +12,7 @@ import pytest
 
 from api.security import auth
 from keepstep.client import Client
-from keepstep.client.transfer.upload_manifest import PART_BYTES, Manifest, checksum, upload_id
+from keepstep.client.transfer.upload_manifest import PART_BYTES, UploadManifest, make_upload_id, part_checksum
 from orchestrator.core.model.states import JobState
 from tests.api.archives import zipped
 from tests.api.conftest import TOKEN
@@ -120,8 +120,8 @@ def test_nor_the_id_of_an_upload(team: Team, ann: httpx.Client, eve: httpx.Clien
 @pytest.mark.parametrize("eve_is_first", [False, True])
 def test_nor_its_manifest(team: Team, eve: httpx.Client, tmp_path: Path, eve_is_first: bool) -> None:
     (file := tmp_path / "data").write_bytes(b"secret")
-    manifest = Manifest({"data": 6}, PART_BYTES, [checksum(b"secret")]).encode()
-    route = f"/uploads/{upload_id('data', manifest)}"
+    manifest = UploadManifest({"data": 6}, PART_BYTES, [part_checksum(b"secret")]).encode()
+    route = f"/uploads/{make_upload_id('data', manifest)}"
     if eve_is_first:
         eve.put(route, content=manifest).raise_for_status()
     upload = Client(team.server.address, TOKEN).upload(file)

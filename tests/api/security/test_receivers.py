@@ -24,10 +24,10 @@ from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import NodeEvent
+from orchestrator.core.nodes.records import NodeEventRecord
 from orchestrator.services.notifications import receivers
-from orchestrator.services.notifications.dispatcher import Courier
-from orchestrator.services.notifications.receivers import Targets
+from orchestrator.services.notifications.dispatcher import NotificationDispatcher
+from orchestrator.services.notifications.receivers import ReceiverService
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import Receiver, receiving
@@ -45,12 +45,12 @@ class Post:
 
     def restart(self, vault: FernetVault) -> None:
         outbox, leadership = self.server.control.store.outbox, self.server.control.leadership
-        self.courier = Courier(outbox, Targets(outbox, vault, self.clock, None), self.clock, leadership.require)
+        self.courier = NotificationDispatcher(outbox, ReceiverService(outbox, vault, self.clock, None), self.clock, leadership.require)
 
     def fail(self, **spec: Any) -> str:
         control = self.server.control
         failing = JobDecision(control.store.job(self.server.submit(**spec)["id"]), None, self.clock.now())
-        failing.job_is(JobState.FAILED, "UserError", "private output")
+        failing.set_job_state(JobState.FAILED, "UserError", "private output")
         return control.store.save_step(failing.step(), control.leadership.require()).id
 
     def deliver(self, after_s: float = 0.0) -> dict[str, Any]:
@@ -98,7 +98,7 @@ def test_a_switch_that_fails_twice_sends_one_message(post: Post) -> None:
     control, names = post.server.control, [f"gpu-{number}" for number in range(14)]
     for _ in range(2):
         for part in (names[:5], names[5:]):
-            losses = [NodeEvent(name, post.clock.now(), "NodeLost", "it left") for name in part]
+            losses = [NodeEventRecord(name, post.clock.now(), "NodeLost", "it left") for name in part]
             control.store.nodes.save(NodePlan(events=losses), control.leadership.require())
             post.deliver(10)
         assert post.deliver(3600)["hook"]["waiting"] == 0

@@ -13,11 +13,11 @@ import pytest
 from sqlalchemy import insert, update
 
 from keepstep.client import Client
-from orchestrator.adapters.db.rows import row
+from orchestrator.adapters.db.rows import encode_row
 from orchestrator.adapters.db.tables import EVENTS, JOBS
-from orchestrator.adapters.storage.uploads import Uploads
+from orchestrator.adapters.storage.uploads import UploadStore
 from orchestrator.core.model.states import JobState
-from orchestrator.services.jobs.retention import Retention
+from orchestrator.services.jobs.retention import RetentionLoop
 from orchestrator.services.jobs.submission import new_job_id
 from tests.api.conftest import Running
 from tests.api.security.conftest import Team
@@ -67,8 +67,15 @@ def expire(server: Running) -> None:
     control = server.control
     with control.store._engine.begin() as connection:
         connection.execute(update(EVENTS).values(at=1.0))
-    Retention(
-        control.deletion, control.references, control.store, control.bundles, Uploads(control.roots.uploads), control.clock, lambda: True, 1
+    RetentionLoop(
+        control.deletion,
+        control.references,
+        control.store,
+        control.bundles,
+        UploadStore(control.roots.uploads),
+        control.clock,
+        lambda: True,
+        1,
     ).once()
 
 
@@ -76,7 +83,7 @@ def add_old_job(server: Running, origin: Origin | None = None, **fields: Any) ->
     """Store a job as a server of 0.2 does."""
     job = replace(new_job(1), id=new_job_id(), spec=spec(**fields), origin=origin)
     with server.control.store._engine.begin() as connection:
-        connection.execute(insert(JOBS), row(JOBS, job))
+        connection.execute(insert(JOBS), encode_row(JOBS, job))
     return job.id
 
 
@@ -179,7 +186,7 @@ def test_a_needed_checkpoint_stays_pinned_and_is_not_pruned(server: Running, sou
         reader = server.submit(**fields)["id"]
         source.post("checkpoints/10/unpin").raise_for_status()
         assert reader in conflict(source.post("checkpoints/20/unpin"))
-        assert not catalog.remove(source.newest)
+        assert not catalog.remove_checkpoint(source.newest)
         end(server, reader)
         source.post("checkpoints/20/unpin").raise_for_status()
         assert "pin it first" in refusal(server, **fields)
@@ -221,7 +228,7 @@ def test_a_retry_is_refused_if_its_start_is_gone(server: Running, source: Source
     by_id, by_path = (server.submit(start_from=start)["id"] for start in ({"job": source.id}, {"path": source.newest}))
     end(server, by_id)
     end(server, by_path)
-    catalog.remove(source.newest)
+    catalog.remove_checkpoint(source.newest)
     server.control.store.relist(source.id, [], [source.newest])
     assert "is removed by now" in conflict(server.http.post(f"/api/v1/jobs/{by_id}/retry"))
     assert "no checkpoint found" in server.http.post(f"/api/v1/jobs/{by_path}/retry").text
@@ -232,7 +239,7 @@ def test_the_drill_spares_a_pinned_or_needed_checkpoint(server: Running, source:
     source.post("checkpoints/20/pin").raise_for_status()
     with pytest.raises(ValueError, match="is pinned"):
         corrupt_byte(source.newest)  # what the coordinator calls
-    assert catalog.verify(source.newest) is None
+    assert catalog.verify_checkpoint(source.newest) is None
     assert "is pinned" in conflict(source.post("drills", fault="corrupt_checkpoint"))
     source.post("checkpoints/20/unpin").raise_for_status()
     reader = add_old_job(server, Origin("", source.newest, 20))

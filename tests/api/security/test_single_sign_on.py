@@ -17,11 +17,11 @@ from fastapi import FastAPI
 
 from api import server_record
 from api.http import connections
-from api.security.single_sign_on import Provider
-from api.server.serve import Server, _listening, _tls
+from api.security.single_sign_on import OidcProvider
+from api.server.serve import HttpServer, _reserve_port, _tls_options
 from keepstep.client import Client
 from keepstep.client.errors import SettingsError
-from orchestrator.settings import load
+from orchestrator.settings import load_server_settings
 from tests.api.conftest import NoCluster, serving
 from tests.api.security.conftest import Team
 
@@ -46,7 +46,7 @@ def issuer() -> Iterator[str]:
 
 @pytest.fixture
 def team(tmp_path: Path, upgraded: Path, issuer: str, prompt_refusals: None) -> Iterator[Team]:
-    provider = Provider(load(tmp_path, oidc_issuer=issuer, oidc_client_id="keepstep", oidc_client_secret="secret"))
+    provider = OidcProvider(load_server_settings(tmp_path, oidc_issuer=issuer, oidc_client_id="keepstep", oidc_client_secret="secret"))
     with serving(tmp_path, upgraded, NoCluster(), provider) as server, ExitStack() as stack:
         (team := Team(server, stack)).add("ann@example.com", "submitter", "vision")
         yield team
@@ -111,18 +111,18 @@ def test_the_server_serves_tls_and_clients_check_it(tmp_path: Path, monkeypatch:
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     authority.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(tmp_path / "server.pem")
     with pytest.raises(SettingsError, match="tls_certificate: cannot be used with its key"):
-        _tls(load(tmp_path, tls_certificate=tmp_path / "ca.pem"))
-    settings, app, up = load(tmp_path, port=0, tls_certificate=tmp_path / "server.pem"), FastAPI(), threading.Event()
+        _tls_options(load_server_settings(tmp_path, tls_certificate=tmp_path / "ca.pem"))
+    settings, app, up = load_server_settings(tmp_path, port=0, tls_certificate=tmp_path / "server.pem"), FastAPI(), threading.Event()
     app.get("/api/v1/me")(lambda: {"name": "ann"})
-    server = Server(connections.config(app, timeout_graceful_shutdown=1, **_tls(settings)), up.set)
-    with _listening(settings) as listener:
+    server = HttpServer(connections.build_uvicorn_config(app, timeout_graceful_shutdown=1, **_tls_options(settings)), up.set)
+    with _reserve_port(settings) as listener:
         port = listener.getsockname()[1]
         (thread := threading.Thread(target=lambda: asyncio.run(server.serve(sockets=[listener])))).start()
         try:
             assert up.wait(20)
             with pytest.raises(SettingsError, match="set SSL_CERT_FILE"):
                 Client(f"https://localhost:{port}", "token").me()
-            with server_record.announced(tmp_path, f"https://127.0.0.1:{port}", "token", certificate=str(tmp_path / "server.pem")):
+            with server_record.publish_record(tmp_path, f"https://127.0.0.1:{port}", "token", certificate=str(tmp_path / "server.pem")):
                 assert Client(state_dir=tmp_path).me()["name"] == "ann"
             monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
             assert Client(f"https://localhost:{port}", "token").me()["name"] == "ann"
@@ -133,12 +133,12 @@ def test_the_server_serves_tls_and_clients_check_it(tmp_path: Path, monkeypatch:
 
 def test_abandoned_sign_ins_cannot_take_all_file_descriptors(tmp_path: Path, upgraded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
-    monkeypatch.setattr(connections, "most", lambda: 8)
+    monkeypatch.setattr(connections, "connection_limit", lambda: 8)
     with ExitStack() as stack:
         silent = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         silent.settimeout(30)
         issuer = f"http://127.0.0.1:{silent.getsockname()[1]}"
-        provider = Provider(load(tmp_path, oidc_issuer=issuer, oidc_client_id="keepstep", oidc_client_secret="secret"))
+        provider = OidcProvider(load_server_settings(tmp_path, oidc_issuer=issuer, oidc_client_id="keepstep", oidc_client_secret="secret"))
         server = stack.enter_context(serving(tmp_path, upgraded, NoCluster(), provider))
         for _ in range(4):
             with socket.create_connection(("127.0.0.1", server.http.base_url.port or 0)) as stranger:

@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from orchestrator.adapters import senders
-from orchestrator.core.notifications.messages import Notice
+from orchestrator.core.notifications.messages import Notification
 from tests.api.conftest import Running
 from tests.api.monitoring import receiving
 from tests.api.security.conftest import Team
@@ -17,8 +17,8 @@ from tests.api.security.conftest import Team
 def test_a_receiver_cannot_redirect_the_server(url: str) -> None:
     with receiving() as receiver:
         receiver.status = 307
-        with pytest.raises(senders.NotSent):
-            senders.send(Notice(1.0, "JobFailed", "it failed"), url.format(f"127.0.0.1:{receiver.server_port}"))
+        with pytest.raises(senders.DeliveryError):
+            senders.send_notification(Notification(1.0, "JobFailed", "it failed"), url.format(f"127.0.0.1:{receiver.server_port}"))
         assert len(receiver.requests) == 1
 
 

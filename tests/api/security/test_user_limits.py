@@ -19,8 +19,8 @@ import pytest
 from sqlalchemy import update
 
 from api.http import connections, threads
-from keepstep.client.transfer.upload_manifest import Manifest, checksum, upload_id
-from orchestrator.adapters.db.engine import writing
+from keepstep.client.transfer.upload_manifest import UploadManifest, make_upload_id, part_checksum
+from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.tables import JOBS
 from tests.api.conftest import TOKEN, Running
 from tests.api.security.conftest import Team
@@ -34,7 +34,7 @@ def set_limits(server: Running, **limits: Any) -> None:
 
 
 def set_state(server: Running, job_id: str, state: str) -> None:
-    with writing(server.control.store._engine) as connection:
+    with write_transaction(server.control.store._engine) as connection:
         connection.execute(update(JOBS).where(JOBS.c.id == job_id).values(state=state))
 
 
@@ -76,7 +76,7 @@ def held(server: Running) -> Iterator[HeldConnections]:
 def test_health_checks_and_admins_get_into_a_full_server(
     team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch, viewers: int
 ) -> None:
-    monkeypatch.setattr(connections, "most", lambda: 20)
+    monkeypatch.setattr(connections, "connection_limit", lambda: 20)
     team.add("boss", "admin")
     for number in range(viewers):
         team.add(f"viewer{number}", "viewer", "default")
@@ -90,7 +90,7 @@ def test_health_checks_and_admins_get_into_a_full_server(
 
 
 def test_one_user_leaves_connections_for_the_others(team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "most", lambda: 12)
+    monkeypatch.setattr(connections, "connection_limit", lambda: 12)
     team.add("ann", "viewer", "default")
     team.add("bob", "viewer", "default")
     for _ in range(12):
@@ -99,7 +99,7 @@ def test_one_user_leaves_connections_for_the_others(team: Team, held: HeldConnec
 
 
 def test_idle_connections_of_a_user_give_way(team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "most", lambda: 10)
+    monkeypatch.setattr(connections, "connection_limit", lambda: 10)
     team.add("ann", "viewer", "default")
     assert [held.get(team.tokens["ann"], "/version") for _ in range(15)] == [200] * 15
 
@@ -187,12 +187,12 @@ def test_sets_count_with_their_parallel_members(server: Running, team: Team) -> 
 
 
 def announce(client: httpx.Client, data: bytes) -> httpx.Response:
-    manifest = Manifest({"a": len(data)}, len(data), [checksum(data)]).encode()
-    return client.put(f"/uploads/{upload_id('a', manifest)}", content=manifest)
+    manifest = UploadManifest({"a": len(data)}, len(data), [part_checksum(data)]).encode()
+    return client.put(f"/uploads/{make_upload_id('a', manifest)}", content=manifest)
 
 
 def send_part(client: httpx.Client, upload: str, data: bytes) -> httpx.Response:
-    return client.put(f"/uploads/{upload}/parts/{checksum(data)}", content=data)
+    return client.put(f"/uploads/{upload}/parts/{part_checksum(data)}", content=data)
 
 
 def test_uploads_count_until_they_are_deleted(server: Running, team: Team) -> None:

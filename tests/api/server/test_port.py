@@ -16,30 +16,30 @@ from fastapi import FastAPI
 
 from api.cli import doctor
 from api.http import connections
-from api.server.port_guard import _bind_guard, guarding
-from api.server.serve import Server, _listening
+from api.server.port_guard import _bind_guard, guard_port
+from api.server.serve import HttpServer, _reserve_port
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record, embedded_cluster
-from orchestrator.settings import Settings, load
+from orchestrator.settings import ServerSettings, load_server_settings
 from tests.cluster.conftest import wait_for
 from tests.users import NOBODY, needs_root
 
 
 @pytest.fixture
-def settings(tmp_path: Path) -> Settings:
+def settings(tmp_path: Path) -> ServerSettings:
     with socket.create_server(("127.0.0.1", 0)) as free:
-        return load(tmp_path, host="127.0.0.1", port=free.getsockname()[1])
+        return load_server_settings(tmp_path, host="127.0.0.1", port=free.getsockname()[1])
 
 
-def test_the_port_stays_reserved_while_the_server_starts(settings: Settings) -> None:
-    with _listening(settings) as listener, pytest.raises(OSError, match="Address already in use"):
+def test_the_port_stays_reserved_while_the_server_starts(settings: ServerSettings) -> None:
+    with _reserve_port(settings) as listener, pytest.raises(OSError, match="Address already in use"):
         socket.create_server(listener.getsockname()).close()  # some kernels refuse its bind, others only its listen
 
 
 async def answer_once(listener: socket.socket) -> bytes:
     """Serve one client, whose connection the server ends: the kernel remembers it at this port for a minute."""
     ready = asyncio.Event()
-    server = Server(connections.config(FastAPI()), ready.set)
+    server = HttpServer(connections.build_uvicorn_config(FastAPI()), ready.set)
     serving = asyncio.create_task(server.serve(sockets=[listener]))
     await ready.wait()
     reader, writer = await asyncio.open_connection(*listener.getsockname())
@@ -51,17 +51,17 @@ async def answer_once(listener: socket.socket) -> bytes:
     return answer
 
 
-def test_a_server_can_start_right_after_the_one_before(settings: Settings) -> None:
+def test_a_server_can_start_right_after_the_one_before(settings: ServerSettings) -> None:
     for _ in range(2):
-        with _listening(settings) as listener:
+        with _reserve_port(settings) as listener:
             assert asyncio.run(answer_once(listener)).startswith(b"HTTP/1.1 404")
 
 
-def test_a_client_is_answered_though_many_have_come_right_behind_it(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_is_answered_though_many_have_come_right_behind_it(settings: ServerSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     """All of them wait when the server looks, as after a moment in which it was busy."""
-    monkeypatch.setattr(connections, "most", lambda: 4 * connections.AT_ONCE)
+    monkeypatch.setattr(connections, "connection_limit", lambda: 4 * connections.AT_ONCE)
     with ExitStack() as stack:
-        listener = stack.enter_context(_listening(settings))
+        listener = stack.enter_context(_reserve_port(settings))
         listener.listen(1000)
         first, *_ = [stack.enter_context(socket.create_connection(listener.getsockname())) for _ in range(8 * connections.AT_ONCE)]
         first.sendall(b"GET / HTTP/1.0\r\n\r\n")
@@ -69,10 +69,10 @@ def test_a_client_is_answered_though_many_have_come_right_behind_it(settings: Se
         assert first.recv(12) == b"HTTP/1.1 404"
 
 
-def test_small_answers_are_sent_without_delay(settings: Settings) -> None:
+def test_small_answers_are_sent_without_delay(settings: ServerSettings) -> None:
     async def option_of_a_connection(listener: socket.socket) -> int:
         ready = asyncio.Event()
-        server = Server(connections.config(FastAPI()), ready.set)
+        server = HttpServer(connections.build_uvicorn_config(FastAPI()), ready.set)
         serving = asyncio.create_task(server.serve(sockets=[listener]))
         await ready.wait()
         reader, writer = await asyncio.open_connection(*listener.getsockname())
@@ -85,7 +85,7 @@ def test_small_answers_are_sent_without_delay(settings: Settings) -> None:
         await serving
         return int(option)
 
-    with _listening(settings) as listener:
+    with _reserve_port(settings) as listener:
         assert asyncio.run(option_of_a_connection(listener))
 
 
@@ -103,17 +103,17 @@ def open_to_jobs(port: int) -> set[str]:
 
 
 @contextmanager
-def starting(settings: Settings) -> Iterator[socket.socket]:
-    with _listening(settings) as listener, guarding(listener) as guards:
+def starting(settings: ServerSettings) -> Iterator[socket.socket]:
+    with _reserve_port(settings) as listener, guard_port(listener) as guards:
         embedded_cluster.EmbeddedCluster(settings.state_dir, port_guards=guards).open()
         yield listener
 
 
 @needs_root
-def test_the_port_is_closed_to_jobs_until_their_cluster_ends(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = cluster_record.Cluster(secrets.token_hex(8), "127.0.0.1:1", "t", str(settings.state_dir / "ray"), 1)
+def test_the_port_is_closed_to_jobs_until_their_cluster_ends(settings: ServerSettings, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = cluster_record.ClusterRecord(secrets.token_hex(8), "127.0.0.1:1", "t", str(settings.state_dir / "ray"), 1)
     cluster_record.save_cluster(settings.state_dir, cluster)
-    monkeypatch.setattr(embedded_cluster, "find", lambda _: cluster)
+    monkeypatch.setattr(embedded_cluster, "find_cluster", lambda _: cluster)
     with socket.create_server((settings.host, settings.port)) as older_release:
         asyncio.run(answer_once(older_release))
     try:
@@ -122,17 +122,17 @@ def test_the_port_is_closed_to_jobs_until_their_cluster_ends(settings: Settings,
                 assert open_to_jobs(settings.port) == set()
                 assert asyncio.run(answer_once(listener)).startswith(b"HTTP/1.1 404")
             assert open_to_jobs(settings.port) == set()
-        wait_for("one holder", lambda: len(cluster_processes.guard_holders(cluster)) == 1, 5)
+        wait_for("one holder", lambda: len(cluster_processes.list_guard_holders(cluster)) == 1, 5)
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection((settings.host, settings.port))
-        assert doctor._port(settings).endswith("is free")
+        assert doctor._check_port(settings).endswith("is free")
     finally:
-        embedded_cluster.stop(settings.state_dir)
+        embedded_cluster.stop_cluster(settings.state_dir)
     wait_for("the port is free", lambda: settings.host in open_to_jobs(settings.port), 5)
 
 
 @needs_root
-def test_a_guard_holds_even_if_the_machine_lacks_its_address(settings: Settings) -> None:
+def test_a_guard_holds_even_if_the_machine_lacks_its_address(settings: ServerSettings) -> None:
     """A job that listens at :: would keep the server from starting again."""
     with socket.socket(socket.AF_INET6) as guard:
         _bind_guard(guard, ("2001:db8::1", settings.port))
@@ -141,11 +141,11 @@ def test_a_guard_holds_even_if_the_machine_lacks_its_address(settings: Settings)
 
 @needs_root
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
-def test_two_servers_never_share_a_port(settings: Settings, host: str) -> None:
+def test_two_servers_never_share_a_port(settings: ServerSettings, host: str) -> None:
     other = settings.model_copy(update={"host": host})
-    with _listening(settings) as first, _listening(other) as simultaneous:
+    with _reserve_port(settings) as first, _reserve_port(other) as simultaneous:
         first.listen()
-        with pytest.raises(SettingsError, match="already in use"), _listening(other):
+        with pytest.raises(SettingsError, match="already in use"), _reserve_port(other):
             pass
         with pytest.raises(SettingsError, match="already in use"):
-            asyncio.run(Server(connections.config(FastAPI()), pytest.fail).serve(sockets=[simultaneous]))
+            asyncio.run(HttpServer(connections.build_uvicorn_config(FastAPI()), pytest.fail).serve(sockets=[simultaneous]))

@@ -17,11 +17,11 @@ from sqlalchemy import func, select, update
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import EVENTS, JOBS
-from orchestrator.adapters.storage.uploads import Uploads
-from orchestrator.bootstrap import at_work
-from orchestrator.core.actions import JobStep
+from orchestrator.adapters.storage.uploads import UploadStore
+from orchestrator.bootstrap import run_control_loops
+from orchestrator.core.actions import JobUpdate
 from orchestrator.services.jobs import retention
-from orchestrator.services.jobs.retention import Retention
+from orchestrator.services.jobs.retention import RetentionLoop
 from tests.api.archives import zip_of
 from tests.api.conftest import Running
 from workers.contract.messages import CheckpointRecord
@@ -39,8 +39,8 @@ class Yard:
 
     def look(self, keep_days: float | None) -> None:
         control = self.server.control
-        uploads = Uploads(control.roots.uploads)
-        Retention(
+        uploads = UploadStore(control.roots.uploads)
+        RetentionLoop(
             control.deletion, control.references, control.store, control.bundles, uploads, SteadyClock(), lambda: self.leads, keep_days
         ).once()
 
@@ -124,7 +124,7 @@ def test_a_running_server_applies_retention_on_its_own(yard: Yard, monkeypatch: 
     control = yard.server.control
     old = yard.ended_job(8)
     monkeypatch.setattr(control.deletion, "_store", Watched(control.store._engine))
-    with at_work(control, keep_days=7):
+    with run_control_loops(control, keep_days=7):
         assert deleted.wait(30)
     assert (yard.ids(), yard.folder(old).exists()) == (set(), False)
 
@@ -151,7 +151,9 @@ def test_a_pinned_checkpoint_keeps_its_job(yard: Yard) -> None:
     job_id = yard.ended_job(8)
     record = CheckpointRecord(job_id, 1, 0, 10, str(yard.folder(job_id)), 1, 1, 1, time.time(), 0.1)
     store = yard.server.control.store
-    store.save_step(JobStep(yard.server.control.service.job(job_id), None, checkpoints=(record,)), yard.server.control.leadership.require())
+    store.save_step(
+        JobUpdate(yard.server.control.service.job(job_id), None, checkpoints=(record,)), yard.server.control.leadership.require()
+    )
     store.save_pin(job_id, record.url, time.time())
     yard.look(7)
     assert yard.ids() == {job_id}

@@ -7,14 +7,14 @@ import logging
 
 import pytest
 
-from api.server.serve import JsonLines
+from api.server.serve import JsonLineFormatter
 from tests.api.conftest import Running
 
 
 def test_a_log_line_has_its_context_and_no_empty_fields() -> None:
     record = logging.LogRecord("a.b", logging.WARNING, "file.py", 1, "50 %% of %s", ("it",), None)
     record.__dict__.update(job="job-x", attempt=2, generation=None)
-    line = json.loads(JsonLines().format(record))
+    line = json.loads(JsonLineFormatter().format(record))
     assert line.pop("at")[-6:] == "+00:00"
     assert line == {"level": "WARNING", "logger": "a.b", "message": "50 % of it", "job": "job-x", "attempt": 2}
 
@@ -24,7 +24,7 @@ def test_an_error_is_one_line() -> None:
         raise ValueError("first\nsecond")
     except ValueError as error:
         record = logging.LogRecord("a", logging.ERROR, "file.py", 1, "failed", (), (ValueError, error, error.__traceback__))
-    text = JsonLines().format(record)
+    text = JsonLineFormatter().format(record)
     assert "\n" not in text
     assert "ValueError: first\nsecond" in json.loads(text)["exc_info"]
 
@@ -41,7 +41,9 @@ def test_job_events_are_logged(server: Running, caplog: pytest.LogCaptureFixture
     server.control.reconciler.once()
     events = server.http.get(f"{path}/events").json()["items"]
     assert server.http.delete(path).status_code == 204
-    logged = [json.loads(JsonLines().format(record)) for record in caplog.records if record.name == "orchestrator.services.event_log"]
+    logged = [
+        json.loads(JsonLineFormatter().format(record)) for record in caplog.records if record.name == "orchestrator.services.event_log"
+    ]
     assert {line["job"] for line in logged} == {answer.json()["id"]}
     assert [(line["reason"], line["message"]) for line in logged[:-1]] == [(event["reason"], event["message"]) for event in events]
     assert {"Submitted", "SuspendRequested", "ResumeRequested", "CancelRequested", "Cancelled"} <= {event["reason"] for event in events}

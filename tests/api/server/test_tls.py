@@ -18,13 +18,13 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from api.http import connections
-from api.server.serve import Server, _listening, _tls
-from keepstep.client.transport import trusted
-from orchestrator.settings import load
+from api.server.serve import HttpServer, _reserve_port, _tls_options
+from keepstep.client.transport import build_ssl_context
+from orchestrator.settings import load_server_settings
 
 
 async def echo(scope: Scope, receive: Receive, send: Send) -> None:
-    with connections.trusted(scope, is_admin=False):
+    with connections.trust_connection(scope, is_admin=False):
         body = await Request(scope, receive).body()
         await Response(body, headers={"scheme": scope["scheme"]})(scope, receive, send)
 
@@ -36,22 +36,24 @@ def client(tmp_path: Path) -> Iterator[httpx.Client]:
     issued = trustme.CA().issue_cert("localhost")
     issued.cert_chain_pems[0].write_to_path(certificate)
     issued.private_key_pem.write_to_path(key)
-    settings = load(tmp_path, port=0, tls_certificate=certificate, tls_key=key)
+    settings = load_server_settings(tmp_path, port=0, tls_certificate=certificate, tls_key=key)
     up = threading.Event()
-    server = Server(connections.config(echo, lifespan="off", timeout_graceful_shutdown=1, **_tls(settings)), up.set)
-    with _listening(settings) as listener:
+    server = HttpServer(
+        connections.build_uvicorn_config(echo, lifespan="off", timeout_graceful_shutdown=1, **_tls_options(settings)), up.set
+    )
+    with _reserve_port(settings) as listener:
         address = f"https://127.0.0.1:{listener.getsockname()[1]}"
         thread = threading.Thread(target=lambda: asyncio.run(server.serve(sockets=[listener])))
         thread.start()
         assert up.wait(60)
-        with httpx.Client(base_url=address, verify=trusted(address, str(certificate)), trust_env=False, timeout=60) as made:
+        with httpx.Client(base_url=address, verify=build_ssl_context(address, str(certificate)), trust_env=False, timeout=60) as made:
             yield made
         server.should_exit = True
         thread.join(60)
 
 
 def test_the_oldest_unfinished_handshakes_give_way(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "most", lambda: 20)
+    monkeypatch.setattr(connections, "connection_limit", lambda: 20)
     with ExitStack() as stack:
         silent = [stack.enter_context(socket.create_connection(("127.0.0.1", client.base_url.port or 0))) for _ in range(50)]
         assert client.get("/").status_code == 200
@@ -66,9 +68,9 @@ def test_large_bodies_pass_in_both_directions(client: httpx.Client) -> None:
 
 
 def test_clients_that_ignore_the_end_of_tls_give_way(client: httpx.Client, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(connections, "most", lambda: 4)
+    monkeypatch.setattr(connections, "connection_limit", lambda: 4)
     monkeypatch.setattr(connections, "LINGER_S", 0)
-    context = trusted(str(client.base_url), str(tmp_path / "server.pem"))
+    context = build_ssl_context(str(client.base_url), str(tmp_path / "server.pem"))
     with ExitStack() as stack:
         held = []
         for _ in range(10):

@@ -66,22 +66,22 @@ def test_after_down_and_a_bare_up_jobs_go_on_on_the_same_gpus_unless_they_had_en
         assert [set(gpus) for gpus in zip(*seen, strict=True)] == [{"6,7", "3,GPU-a"}] * 2
         server.down()
         with pytest.raises(SettingsError, match=r"need 3 x 2 GPUs, but KeepStep may use only 5"):
-            embedded_cluster.start(server.state_dir, nodes=3)
+            embedded_cluster.start_cluster(server.state_dir, nodes=3)
         assert cluster_record.load_last_cluster(server.state_dir).nodes == 2
 
 
 @pytest.mark.exhaustive
 def test_jobs_in_an_existing_ray_go_on_when_the_embedded_one_from_before_is_ended(own_server: Server, tmp_path: Path) -> None:
     stop(own_server)
-    existing = embedded_cluster.start(tmp_path / "existing", nodes=1)
+    existing = embedded_cluster.start_cluster(tmp_path / "existing", nodes=1)
     joined = Server(own_server.state_dir, KEEPSTEP_RAY_ADDRESS=existing.address, **existing.ray_variables)
     try:
         joined.up()
         job = joined.counting()
         pids = [job.pid(0), job.pid(1)]
-        assert embedded_cluster.find(joined.state_dir) is not None
+        assert embedded_cluster.find_cluster(joined.state_dir) is not None
         joined.down()
-        assert embedded_cluster.find(joined.state_dir) is None
+        assert embedded_cluster.find_cluster(joined.state_dir) is None
         joined.up()
         wait_for("a pass", lambda: job.get()["unreachable_since"] is None)
         assert [job.pid(0), job.pid(1)] == pids
@@ -90,4 +90,4 @@ def test_jobs_in_an_existing_ray_go_on_when_the_embedded_one_from_before_is_ende
         assert (job.wait()["state"], job.get()["attempt"]) == ("SUCCEEDED", 1)
     finally:
         joined.down()
-        embedded_cluster.stop(tmp_path / "existing")
+        embedded_cluster.stop_cluster(tmp_path / "existing")

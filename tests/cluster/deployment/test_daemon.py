@@ -28,11 +28,11 @@ from tests.cluster.conftest import wait_for
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
-def _marked(cluster: cluster_record.Cluster) -> set[psutil.Process]:
-    return cluster_processes.all_processes(cluster.id)
+def _marked(cluster: cluster_record.ClusterRecord) -> set[psutil.Process]:
+    return cluster_processes.list_cluster_processes(cluster.id)
 
 
-def _one(cluster: cluster_record.Cluster, *signs: str) -> psutil.Process:
+def _one(cluster: cluster_record.ClusterRecord, *signs: str) -> psutil.Process:
     (found,) = [process for process in _marked(cluster) if all(sign in _command(process) for sign in signs)]
     return found
 
@@ -45,8 +45,8 @@ def _command(process: psutil.Process) -> str:
         return ""
 
 
-def _traces(cluster: cluster_record.Cluster) -> list[object]:
-    folders = [Path(cluster.temp_dir), cluster_record.shared_memory(cluster.id), cluster_record.temporary_files(cluster.id)]
+def _traces(cluster: cluster_record.ClusterRecord) -> list[object]:
+    folders = [Path(cluster.temp_dir), cluster_record.cluster_shm_folder(cluster.id), cluster_record.cluster_tmp_folder(cluster.id)]
     return [*_marked(cluster), *(folder for folder in folders if folder.exists())]
 
 
@@ -59,14 +59,14 @@ def state_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def cluster(state_dir: Path) -> Iterator[cluster_record.Cluster]:
+def cluster(state_dir: Path) -> Iterator[cluster_record.ClusterRecord]:
     os.environ["RAY_ADDRESS"] = "127.0.0.1:1"  # a stale one of the caller must not matter
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3,4,5")  # a machine with fewer real GPUs would refuse
-        cluster = embedded_cluster.start(state_dir, nodes=2, gpus_per_node=3, cpus_per_node=4, labels=LABELS)
+        cluster = embedded_cluster.start_cluster(state_dir, nodes=2, gpus_per_node=3, cpus_per_node=4, labels=LABELS)
     os.environ.pop("RAY_ADDRESS", None)
     yield cluster
-    embedded_cluster.stop(state_dir)
+    embedded_cluster.stop_cluster(state_dir)
 
 
 @contextmanager
@@ -81,12 +81,12 @@ def _seen(state_dir: Path) -> Iterator[RayCluster]:
 
 
 @pytest.fixture(scope="module")
-def nodes(cluster: cluster_record.Cluster, state_dir: Path) -> Iterator[RayCluster]:
+def nodes(cluster: cluster_record.ClusterRecord, state_dir: Path) -> Iterator[RayCluster]:
     with _seen(state_dir) as seen:
         yield seen
 
 
-def _ask(cluster: cluster_record.Cluster, program: str) -> Any:
+def _ask(cluster: cluster_record.ClusterRecord, program: str) -> Any:
     """Run a Ray client in another process and return its variable ``answer``. It exits without waiting for Ray's threads."""
     before = "import json, os, sys\nfrom orchestrator.adapters.ray import session\n"
     before += f"session.connect({cluster.address!r}, {cluster.ray_variables})\nimport ray\n"
@@ -112,34 +112,34 @@ answer = ray.get(group.ready(), timeout=20) is not None
 """
 
 
-def test_free_is_what_ray_has_not_given_away(cluster: cluster_record.Cluster, nodes: RayCluster) -> None:
+def test_free_is_what_ray_has_not_given_away(cluster: cluster_record.ClusterRecord, nodes: RayCluster) -> None:
     assert _ask(cluster, GROUP)
     assert sorted((node.free_cpus, node.free_gpus) for node in nodes.nodes() if not node.head) == [(1.0, 2.0), (4.0, 3.0)]
     _ask(cluster, 'answer = ray.util.remove_placement_group(ray.util.get_placement_group("some"))')
 
 
-def test_drivers_attach_to_the_head_so_that_a_lost_node_takes_none_along(cluster: cluster_record.Cluster, nodes: RayCluster) -> None:
+def test_drivers_attach_to_the_head_so_that_a_lost_node_takes_none_along(cluster: cluster_record.ClusterRecord, nodes: RayCluster) -> None:
     assert _ask(cluster, "answer = ray.get_runtime_context().get_node_id()") == nodes.nodes()[0].id
 
 
-def test_it_is_found_again_and_not_started_twice(state_dir: Path, cluster: cluster_record.Cluster) -> None:
+def test_it_is_found_again_and_not_started_twice(state_dir: Path, cluster: cluster_record.ClusterRecord) -> None:
     before = {process.pid for process in _marked(cluster)}
-    assert embedded_cluster.find(state_dir) == cluster
-    assert embedded_cluster.start(state_dir, nodes=1) == cluster
+    assert embedded_cluster.find_cluster(state_dir) == cluster
+    assert embedded_cluster.start_cluster(state_dir, nodes=1) == cluster
     assert before <= {process.pid for process in _marked(cluster)}
     for asked, name in (({"nodes": 3}, "nodes"), ({"gpus_per_node": 1}, "gpus-per-node"), ({"labels": {}}, "local_labels")):
         with pytest.raises(SettingsError, match=f"{name}: the running cluster has"):
             embedded_cluster.EmbeddedCluster(state_dir, **asked).open()
 
 
-def test_its_secret_is_the_owners_and_its_ports_are_the_machines(state_dir: Path, cluster: cluster_record.Cluster) -> None:
+def test_its_secret_is_the_owners_and_its_ports_are_the_machines(state_dir: Path, cluster: cluster_record.ClusterRecord) -> None:
     assert (state_dir / "cluster.json").stat().st_mode & 0o777 == 0o600
     listening = [c for process in _marked(cluster) for c in process.net_connections("inet") if c.status == psutil.CONN_LISTEN]
     assert len(listening) > 5
     assert {c.laddr.ip.removeprefix("::ffff:") for c in listening} == {"127.0.0.1"}
 
 
-def test_its_processes_are_detached_from_the_servers_terminal(cluster: cluster_record.Cluster) -> None:
+def test_its_processes_are_detached_from_the_servers_terminal(cluster: cluster_record.ClusterRecord) -> None:
     assert all(os.getsid(process.pid) != os.getsid(0) for process in _marked(cluster))
 
 
@@ -151,7 +151,7 @@ from orchestrator.adapters.ray.cluster import cluster_record
 @ray.remote(num_cpus=0)
 class Parent:
     def start(self):
-        for folder in (cluster_record.shared_memory, cluster_record.temporary_files):
+        for folder in (cluster_record.cluster_shm_folder, cluster_record.cluster_tmp_folder):
             folder(os.environ["KEEPSTEP_CLUSTER"]).joinpath("left").touch()
         child = "import signal, time; signal.signal(15, signal.SIG_IGN); time.sleep(1000)"
         return subprocess.Popen([sys.executable, "-c", child], start_new_session=True).pid
@@ -161,9 +161,9 @@ answer = ray.get(Parent.options(lifetime="detached", name="parent").remote().sta
 
 
 def test_two_live_side_by_side_and_one_goes_with_all_that_it_started_and_alone(
-    cluster: cluster_record.Cluster, nodes: RayCluster, state_dir: Path, tmp_path: Path
+    cluster: cluster_record.ClusterRecord, nodes: RayCluster, state_dir: Path, tmp_path: Path
 ) -> None:
-    other = embedded_cluster.start(tmp_path, nodes=1)
+    other = embedded_cluster.start_cluster(tmp_path, nodes=1)
     try:
         assert {other.address, other.token, other.temp_dir}.isdisjoint({cluster.address, cluster.token, cluster.temp_dir})
         with _seen(tmp_path) as seen:
@@ -172,17 +172,17 @@ def test_two_live_side_by_side_and_one_goes_with_all_that_it_started_and_alone(
         assert child in _marked(other)
     finally:
         before = {process.pid for process in _marked(cluster)}
-        assert embedded_cluster.stop(tmp_path)
+        assert embedded_cluster.stop_cluster(tmp_path)
     assert _traces(other) == []
     assert not child.is_running() or child.status() == psutil.STATUS_ZOMBIE
     assert not (tmp_path / "cluster.json").exists()
     assert before <= {process.pid for process in _marked(cluster)}
-    assert embedded_cluster.find(state_dir) == cluster
-    assert embedded_cluster.find(tmp_path) is None
-    assert not embedded_cluster.stop(tmp_path)
+    assert embedded_cluster.find_cluster(state_dir) == cluster
+    assert embedded_cluster.find_cluster(tmp_path) is None
+    assert not embedded_cluster.stop_cluster(tmp_path)
 
 
-def test_a_control_service_that_is_silent_is_unavailable_until_it_speaks(cluster: cluster_record.Cluster, nodes: RayCluster) -> None:
+def test_a_control_service_that_is_silent_is_unavailable_until_it_speaks(cluster: cluster_record.ClusterRecord, nodes: RayCluster) -> None:
     gcs = _one(cluster, "gcs_server")
     gcs.suspend()
     try:
@@ -200,7 +200,7 @@ def test_an_address_without_a_listener_is_unavailable_at_once(monkeypatch: pytes
 
 
 def test_its_workers_import_nothing_from_the_current_folder_of_a_driver(
-    cluster: cluster_record.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: cluster_record.ClusterRecord, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     path, folder = _ask(cluster, "answer = ray.get(ray.remote(lambda: (sys.path, os.getcwd())).remote(), timeout=30)")
@@ -208,7 +208,7 @@ def test_its_workers_import_nothing_from_the_current_folder_of_a_driver(
     assert folder == "/"
 
 
-def test_a_lost_node_stays_in_view(cluster: cluster_record.Cluster, nodes: RayCluster) -> None:
+def test_a_lost_node_stays_in_view(cluster: cluster_record.ClusterRecord, nodes: RayCluster) -> None:
     nodes.nodes()
     _one(cluster, "/raylet ", "raylet-2 ").kill()
     wait_for("Ray notices it", lambda: any(node.state != NodeState.READY for node in nodes.nodes()))
@@ -219,13 +219,13 @@ def test_a_lost_node_stays_in_view(cluster: cluster_record.Cluster, nodes: RayCl
 
 def test_a_start_that_was_killed_midway_can_be_stopped(tmp_path: Path) -> None:
     program = (
-        "import sys; from pathlib import Path; from orchestrator.adapters.ray.cluster.embedded_cluster import start; "
-        "start(Path(sys.argv[1]))"
+        "import sys; from pathlib import Path; from orchestrator.adapters.ray.cluster.embedded_cluster import start_cluster; "
+        "start_cluster(Path(sys.argv[1]))"
     )
     with subprocess.Popen([sys.executable, "-c", program, str(tmp_path)]) as starter:
         while (cluster := cluster_record.load_cluster(tmp_path)) is None or not _marked(cluster):
             time.sleep(0.02)
         starter.send_signal(signal.SIGKILL)
-    assert embedded_cluster.find(tmp_path) is None
-    assert embedded_cluster.stop(tmp_path)
+    assert embedded_cluster.find_cluster(tmp_path) is None
+    assert embedded_cluster.stop_cluster(tmp_path)
     assert _traces(cluster) == []

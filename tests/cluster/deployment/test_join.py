@@ -46,7 +46,7 @@ def on_second(tmp_path: Path) -> Iterator[list[str]]:
 
 
 def replace_head(server: Server, output: Path) -> None:
-    cluster = embedded_cluster.find(server.state_dir)
+    cluster = embedded_cluster.find_cluster(server.state_dir)
     assert cluster is not None
     cluster_processes.find_head(cluster)["gcs_server"].kill()
     wait_for("it has rejoined", lambda: output.read_text().count("has joined") == 2, 120)

@@ -109,7 +109,7 @@ def test_server_stops_and_comes_back_while_a_job_goes_on_and_down_leaves_nothing
     store.close()
     assert marked(cluster["id"]) == []
     assert not Path(cluster["temp_dir"]).exists()
-    assert not cluster_record.shared_memory(cluster["id"]).exists()
+    assert not cluster_record.cluster_shm_folder(cluster["id"]).exists()
     assert "nothing is running" in keepstep(environment, "down").stdout
 
 
@@ -125,7 +125,7 @@ def test_server_whose_cluster_cannot_be_had_back_says_so_and_still_ends(environm
     server, address = up(environment)
     (tmp_path / "state" / "cluster.log").unlink()
     (tmp_path / "state" / "cluster.log").mkdir()  # so it cannot be started again
-    embedded_cluster.stop(tmp_path / "state")
+    embedded_cluster.stop_cluster(tmp_path / "state")
     headers = {"Authorization": f"Bearer {(tmp_path / 'state' / 'token').read_text().strip()}"}
     while "2 tries, last error" not in str(httpx.get(f"{address}/readyz", headers=headers, trust_env=False).json()["cluster_problem"]):
         time.sleep(0.1)

@@ -14,7 +14,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from api.cli.demo import DemoFailed, Trained, require_equal
+from api.cli.demo import DemoError, DemoResult, require_equal
 from tests.accelerators.devices import FOUR_GPUS, SIMULATED, skip_without_compiler
 from tests.cluster.conftest import KEEPSTEP
 from tests.users import lay_traps
@@ -22,7 +22,7 @@ from tests.users import lay_traps
 pytestmark = pytest.mark.slow
 
 INCIDENT = {"recovery_seconds": 0.2, "message": "rank 1 was killed by SIGKILL", "verification": "exact", "verification_detail": "Step 3"}
-INTERRUPTED = Trained("ab" * 32, "To be", 0, [INCIDENT])
+INTERRUPTED = DemoResult("ab" * 32, "To be", 0, [INCIDENT])
 UNBROKEN = replace(INTERRUPTED, incidents=[])
 
 
@@ -42,8 +42,8 @@ def test_equal_weights_pass() -> None:
         (INTERRUPTED, replace(UNBROKEN, incidents=[INCIDENT]), "without a kill failed too"),
     ],
 )
-def test_what_proves_nothing_fails(interrupted: Trained, uninterrupted: Trained, words: str) -> None:
-    with pytest.raises(DemoFailed, match=words):
+def test_what_proves_nothing_fails(interrupted: DemoResult, uninterrupted: DemoResult, words: str) -> None:
+    with pytest.raises(DemoError, match=words):
         require_equal(interrupted, uninterrupted)
 
 
@@ -85,6 +85,6 @@ def test_the_demo_refuses_too_few_gpus() -> None:
 @pytest.mark.parametrize(("shell", "waits"), [("{}", True), ("CI=1 {}", False), ("{} < /dev/null", False), ("{} | cat", False)])
 def test_the_demo_waits_only_for_a_person(shell: str, waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CI", raising=False)
-    command = shell.format(shlex.join([sys.executable, "-c", "from api.cli.demo import _attended; print(_attended())"]))
+    command = shell.format(shlex.join([sys.executable, "-c", "from api.cli.demo import _is_interactive; print(_is_interactive())"]))
     in_terminal = [sys.executable, "-c", "import pty, sys; pty.spawn(sys.argv[1:])", "sh", "-c", command]
     assert subprocess.check_output(in_terminal, stdin=subprocess.DEVNULL, text=True).strip() == str(waits)

@@ -12,7 +12,7 @@ import pytest
 
 from keepstep import Client
 from keepstep.client.errors import ApiError
-from keepstep.system.process_tree import os_state
+from keepstep.system.process_tree import read_process_state
 from tests.cluster.conftest import KEEPSTEP, Server, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -44,7 +44,7 @@ def assert_ctrl_c_interrupts_and_then_kills(command: list[str]) -> None:
         assert client.stdout.readline() == b"interrupted\n"
         client.send_signal(signal.SIGINT)
         assert client.wait() == 128 + signal.SIGINT
-    wait_for("the end of the command", lambda: os_state(pid) is None)
+    wait_for("the end of the command", lambda: read_process_state(pid) is None)
 
 
 def test_a_job_without_a_file_can_be_inspected(server: Server, tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ def test_a_job_without_a_file_can_be_inspected(server: Server, tmp_path: Path) -
             pid = int(next(server.storage.glob(f"jobs/{job}/work/pid")).read_text())
             client.cancel(job, force=True)
             client.wait(job)
-            assert os_state(pid) in (None, "Z")
+            assert read_process_state(pid) in (None, "Z")
             with pytest.raises(ApiError, match="the job has stopped"):
                 next(output)
     finally:

@@ -11,7 +11,7 @@ import pytest
 
 from keepstep import Client
 from keepstep.client.errors import ApiError
-from orchestrator.adapters.ray.cluster.cluster_record import temporary_files
+from orchestrator.adapters.ray.cluster.cluster_record import cluster_tmp_folder
 from tests.cluster.conftest import KEEPSTEP, Job, Server
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
@@ -35,7 +35,7 @@ def problem_with(fault: str, client: Client, job: Job) -> str | None:
     problem = client.wait_for_profile(job.id, started["id"])["problem"]
     (job.home / "work" / fault).unlink()
     job.wait_step(job.get()["step"] + 5)
-    assert not list(temporary_files(job.server.cluster_id()).glob("*/trace-*"))
+    assert not list(cluster_tmp_folder(job.server.cluster_id()).glob("*/trace-*"))
     return problem
 
 

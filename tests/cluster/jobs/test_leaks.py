@@ -34,7 +34,7 @@ def traces(cluster_id: str) -> list[str]:
             title = " ".join(process.cmdline())
             if environment.get(CLUSTER_MARK) == cluster_id and (MARK in environment or title.startswith(("ray::Agent", "ray::Coord"))):
                 found.append(f"process {process.pid}: {environment.get(MARK, '')} {title[:80]}")
-    for root in (cluster_record.shared_memory(cluster_id), cluster_record.temporary_files(cluster_id)):
+    for root in (cluster_record.cluster_shm_folder(cluster_id), cluster_record.cluster_tmp_folder(cluster_id)):
         found += [str(path) for path in root.glob("*")]
     return found
 

@@ -7,7 +7,7 @@ import pytest
 from tests.cluster.conftest import Job, Server, kill, wait_for
 from tests.cluster.disturbing import kill_everything, without_copy
 from tests.cluster.moving import curve, expected, wait_event
-from workers.metrics.history import History
+from workers.metrics.history import SegmentStore
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -47,7 +47,7 @@ def test_one_curve_through_kills_of_rank_agent_coordinator_server_and_node(serve
 
     step = job.get()["best_step"] + 100
     server.kill()
-    wait_for("new steps without a server", lambda: History(str(job.home)).page((), step)[0])
+    wait_for("new steps without a server", lambda: SegmentStore(str(job.home)).page((), step)[0])
     server.up()
     before = curve(job)
     assert before == expected(1, len(before))
@@ -62,4 +62,4 @@ def test_one_curve_through_kills_of_rank_agent_coordinator_server_and_node(serve
     generations = [value for _, value in curve(job, "generation")]
     assert (generations, len(set(generations))) == (sorted(generations), 4)
     job.assert_nothing_left()
-    assert len(History(str(job.home)).overview((), 0, 10_000, 10_000)["loss"]) == ended["step"]
+    assert len(SegmentStore(str(job.home)).overview((), 0, 10_000, 10_000)["loss"]) == ended["step"]

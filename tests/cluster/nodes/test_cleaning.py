@@ -18,12 +18,12 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 def test_a_job_outlives_full_memory_and_cleaned_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setitem(session.LONG_RUN_SETTINGS, "RAY_memory_usage_threshold", "0.001")  # so Ray always finds the memory full
-        cluster = embedded_cluster.start(tmp_path, nodes=2)
+        cluster = embedded_cluster.start_cluster(tmp_path, nodes=2)
     with running(tmp_path) as server:
         assert server.cluster_id() == cluster.id
         job = server.training(checkpoint={"every_steps": 20})
         job.wait_step(5, 120)
-        for folder in cluster_record.folders(cluster):
+        for folder in cluster_record.cluster_folders(cluster):
             shutil.rmtree(folder, ignore_errors=True)
         wait_for("the event", lambda: job.messages("FoldersCleaned"))
         step = job.get()["step"]

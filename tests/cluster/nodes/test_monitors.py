@@ -12,12 +12,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from keepstep.system.process_tree import os_state
+from keepstep.system.process_tree import read_process_state
 from orchestrator.adapters.ray.cluster import embedded_cluster
-from orchestrator.adapters.ray.connection import connected
+from orchestrator.adapters.ray.connection import connect_cluster
 from orchestrator.adapters.ray.driver import client
-from orchestrator.adapters.ray.monitor_client import MonitorClient, monitors_of
-from orchestrator.settings import load
+from orchestrator.adapters.ray.monitor_client import MonitorClient, make_monitor_client
+from orchestrator.settings import load_server_settings
 from tests.cluster.conftest import SCRIPTS, wait_for
 from workers.contract.health import CheckLevel, CheckStatus, Condition, HealthReport
 from workers.health.config_files import EXAMPLES
@@ -38,8 +38,8 @@ class Installation:
     @contextmanager
     def serving(self) -> Iterator[None]:
         home = embedded_cluster.EmbeddedCluster(self.folder, len(NODES))
-        with connected(home, "test", self.folder / "driver.log", threading.Event()) as cluster:
-            self.monitors = monitors_of(cluster, load(self.folder))
+        with connect_cluster(home, "test", self.folder / "driver.log", threading.Event()) as cluster:
+            self.monitors = make_monitor_client(cluster, load_server_settings(self.folder))
             wait_for("all nodes report", lambda: sorted(self.reports()) == NODES)
             yield
 
@@ -60,7 +60,7 @@ class Installation:
         shutil.copy(EXAMPLES / f"{example}.yaml", self.folder / "devices" / f"{node}.yaml")
 
     def monitor(self, node: str) -> psutil.Process:
-        cluster = embedded_cluster.find(self.folder)
+        cluster = embedded_cluster.find_cluster(self.folder)
         for process in psutil.process_iter():
             with suppress(psutil.Error):
                 ours = "".join(process.cmdline()).startswith("ray::NodeMonitor") and process.environ().get(CLUSTER_MARK) == cluster.id
@@ -76,11 +76,11 @@ def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installat
     (folder / "storage").mkdir()
     (folder / "health.toml").write_text("poll_seconds = 0.2\nstart_delay_seconds = 0\nload_seconds = 0.5\n")
     yield Installation(folder)
-    embedded_cluster.stop(folder)
+    embedded_cluster.stop_cluster(folder)
 
 
 def wait_until_gone(processes: list[psutil.Process]) -> None:
-    wait_for("the processes end", lambda: all(os_state(process.pid) in (None, "Z") for process in processes))
+    wait_for("the processes end", lambda: all(read_process_state(process.pid) in (None, "Z") for process in processes))
 
 
 @pytest.mark.exhaustive

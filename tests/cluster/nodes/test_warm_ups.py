@@ -25,7 +25,7 @@ def has_libraries(server: Server, node: str) -> bool:
 
 def list_leftovers(server: Server) -> list[object]:
     folders = SHARED.glob(f"*{server.cluster_id()}*/job-warm*")
-    return [*folders, *(mark for mark in memory_limits.existing() if mark.startswith("job-warm"))]
+    return [*folders, *(mark for mark in memory_limits.list_job_cgroups() if mark.startswith("job-warm"))]
 
 
 def test_a_free_node_takes_over_without_an_import(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.snapshot.formats.slots import pinned_steps
-from keepstep.system.process_tree import os_state
+from keepstep.system.process_tree import read_process_state
 from tests.cluster.conftest import Server, wait_for
 from tests.cluster.inspecting import assert_no_gap
 from workers.system.processes import SHARED
@@ -21,7 +21,7 @@ def stop_between_checkpoints(pids: list[int], shm: Path) -> bool:
     """Stop the ranks, unless all have pinned a step. That would become a checkpoint without them."""
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
-    wait_for("the ranks have stopped", lambda: all(os_state(pid) == "T" for pid in pids))
+    wait_for("the ranks have stopped", lambda: all(read_process_state(pid) == "T" for pid in pids))
     if None in pinned_steps(shm, range(len(pids))).values():
         return True
     for pid in pids:

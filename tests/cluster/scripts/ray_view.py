@@ -5,9 +5,9 @@ import sys
 from pathlib import Path
 
 from orchestrator.adapters.ray import session
-from orchestrator.adapters.ray.cluster.cluster_record import Cluster
+from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord
 
-cluster = Cluster(**json.loads(Path(sys.argv[1]).read_text()))
+cluster = ClusterRecord(**json.loads(Path(sys.argv[1]).read_text()))
 session.connect(cluster.address, cluster.ray_variables)
 
 import ray  # noqa: E402

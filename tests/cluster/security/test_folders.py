@@ -13,7 +13,7 @@ import pytest
 from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record
 from tests.cluster.conftest import SCRIPTS, Server, wait_for
 from tests.users import open_to_nobody
-from workers.system.private_files import OTHERS, is_open
+from workers.system.private_files import OTHERS, is_accessible
 
 pytestmark = pytest.mark.cluster
 SEES = """import json, os, sys
@@ -25,10 +25,10 @@ def below(root: Path) -> set[Path]:
     return {root, *(Path(folder, name) for folder, folders, files in os.walk(root) for name in (*folders, *files))}
 
 
-def in_use(cluster: cluster_record.Cluster) -> set[Path]:
+def in_use(cluster: cluster_record.ClusterRecord) -> set[Path]:
     """Files, sockets and current folders of its processes in places where all users can write."""
     found = set()
-    for process in cluster_processes.all_processes(cluster.id):
+    for process in cluster_processes.list_cluster_processes(cluster.id):
         with suppress(psutil.Error):
             sockets = [str(one.laddr) for one in process.net_connections("unix")]
             found |= {Path(path) for path in (process.cwd(), *(file.path for file in process.open_files()), *sockets)}
@@ -37,7 +37,7 @@ def in_use(cluster: cluster_record.Cluster) -> set[Path]:
 
 def opened(path: Path) -> bool:
     try:
-        return is_open(path)
+        return is_accessible(path)
     except FileNotFoundError:  # it is gone since it was listed
         return False
 
@@ -50,9 +50,13 @@ def test_another_user_can_neither_read_nor_write_what_a_running_cluster_has(serv
     job = server.submit(files, resources=resources, checkpoint={"every_steps": 20, "snapshot_every_steps": 1})
     server.start_monitor("local-1")
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
-    cluster = cluster_record.Cluster(**json.loads((server.state_dir / "cluster.json").read_text()))
+    cluster = cluster_record.ClusterRecord(**json.loads((server.state_dir / "cluster.json").read_text()))
     used = in_use(cluster)
-    own = (server.state_dir, *server.state_dir.iterdir(), *cluster_record.folders(cluster))  # pytest's folder would hide the first ones
+    own = (
+        server.state_dir,
+        *server.state_dir.iterdir(),
+        *cluster_record.cluster_folders(cluster),
+    )  # pytest's folder would hide the first ones
     paths = {path for root in own for path in below(root)} | used
     paths -= {path for path in below(server.state_dir / "cache") if path.is_symlink()}  # runtimes link to Python and to our code
     reached = {path for path in paths if opened(path)} | set(open_to_nobody(paths) if os.geteuid() == 0 else ())

@@ -70,13 +70,13 @@ def targets(site: Server, victim: Job) -> dict[str, object]:
         "secrets": [SECRET, OF_ROOT, cluster["token"], (site.state_dir / "token").read_text().strip(), env["KEEPSTEP_STORE_SECRET"]],
         "pids": [rank.pid, warm.pid, agent_of(rank.pid).pid, *victim.actors("Coordinator")],
         "store": [env["MASTER_ADDR"], int(env["MASTER_PORT"])],
-        "cgroup": f"{memory_limits.parent()}/cgroup.procs",
+        "cgroup": f"{memory_limits.find_parent_cgroup()}/cgroup.procs",
     }
 
 
 def assert_nothing_left(job: Job) -> None:
     job.assert_nothing_left()
-    assert not [mark for mark in memory_limits.existing() if job.id in mark]
+    assert not [mark for mark in memory_limits.list_job_cgroups() if job.id in mark]
 
 
 def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server, tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     command = [KEEPSTEP, "exec", "--state-dir", str(site.state_dir), victim.id, "--", "id", "-u"]
     assert subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True) == f"{uid}\n"
     assert "ColdStart" not in victim.reasons()
-    if memory_limits.problem() is None:
+    if memory_limits.find_cgroup_problem() is None:
         assert victim.id in str(memory_folder(victim.pid(0)))
 
     (tmp_path / "a.txt").write_text("uploaded")
@@ -160,7 +160,7 @@ def test_a_new_member_gets_the_outputs_of_a_root_job_but_no_shell_in_it(site: Se
 
 
 def test_memory_is_limited(site: Server) -> None:
-    if problem := memory_limits.problem():
+    if problem := memory_limits.find_cgroup_problem():
         pytest.skip(problem)
     job = site.submit(
         {"train.py": "data = b'x' * 2**30"}, project="speech", framework="plain", checkpoint={}, restart={"max_user_errors": 0},
@@ -172,13 +172,15 @@ def test_memory_is_limited(site: Server) -> None:
 
 @pytest.mark.exhaustive
 def test_a_copy_holder_runs_as_the_jobs_user_with_a_memory_limit(site: Server) -> None:
-    if problem := memory_limits.problem():
+    if problem := memory_limits.find_cgroup_problem():
         pytest.skip(problem)
     job = site.training(project="vision", resources={"nodes": 1, "memory_gb": 2}, checkpoint={"snapshot_every_steps": 1})
     wait_for("a copy", lambda: job.get()["copy_holder"], 120)
     (holder,) = job.actors("CopyHolder")
     assert set(psutil.Process(holder).uids()) == {uid_of(site, "vision")}
-    cgroup = next(folder for mark, folder in memory_limits.existing().items() if (holder, mark) in memory_limits.members())
+    cgroup = next(
+        folder for mark, folder in memory_limits.list_job_cgroups().items() if (holder, mark) in memory_limits.list_cgroup_processes()
+    )
     limit = next(file for name in ("memory.max", "memory.limit_in_bytes") if (file := cgroup / name).exists())
     assert int(limit.read_text()) == MEMORY_FACTOR * 2 * 2**30
     site.post(f"/jobs/{job.id}/cancel", {"force": True}).raise_for_status()

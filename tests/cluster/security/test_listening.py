@@ -99,9 +99,9 @@ def planting(stores: list[TCPStore], first: int, last: int) -> Iterator[None]:
 @needs_root
 @pytest.mark.slow
 def test_the_cluster_holds_the_guards_of_the_servers_port(server: Server) -> None:
-    cluster = embedded_cluster.find(server.state_dir)
+    cluster = embedded_cluster.find_cluster(server.state_dir)
     assert cluster is not None
-    assert len(cluster_processes.guard_holders(cluster)) == 1
+    assert len(cluster_processes.list_guard_holders(cluster)) == 1
 
 
 @pytest.mark.slow

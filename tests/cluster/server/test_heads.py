@@ -69,7 +69,7 @@ def assert_truthful(seen: list[tuple[float, dict[str, Any]]], lost_at: float, at
 
 
 def kill_head(server: Server) -> float:
-    cluster = embedded_cluster.find(server.state_dir)
+    cluster = embedded_cluster.find_cluster(server.state_dir)
     assert cluster is not None
     head = cluster_processes.find_head(cluster)
     assert set(head) == {"gcs_server", "raylet"}

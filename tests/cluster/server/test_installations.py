@@ -12,7 +12,7 @@ import psutil
 import pytest
 from sqlalchemy import delete
 
-from orchestrator.adapters.db.engine import open_engine, writing
+from orchestrator.adapters.db.engine import open_engine, write_transaction
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import JOBS
 from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
@@ -25,13 +25,13 @@ ONE_RANK = {"nodes": 1, "processes_per_node": 1}
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[cluster_record.Cluster]:
-    yield embedded_cluster.start(tmp_path / "cluster", nodes=2)
-    embedded_cluster.stop(tmp_path / "cluster")
+def cluster(tmp_path: Path) -> Iterator[cluster_record.ClusterRecord]:
+    yield embedded_cluster.start_cluster(tmp_path / "cluster", nodes=2)
+    embedded_cluster.stop_cluster(tmp_path / "cluster")
 
 
 @pytest.fixture
-def servers(cluster: cluster_record.Cluster, tmp_path: Path) -> Iterator[list[Server]]:
+def servers(cluster: cluster_record.ClusterRecord, tmp_path: Path) -> Iterator[list[Server]]:
     settings = {"KEEPSTEP_RAY_ADDRESS": cluster.address, **cluster.ray_variables}
     servers = [Server(tmp_path / name, **settings) for name in ("ours", "theirs")]
     for server in servers:
@@ -54,7 +54,9 @@ def assert_undisturbed(job: Job, pid: int) -> None:
     assert (now["state"], now["attempt"], now["restarts"], job.pid(0)) == ("RUNNING", 1, 0, pid)
 
 
-def test_each_removes_only_its_own_unknown_or_ended_groups(servers: list[Server], cluster: cluster_record.Cluster, tmp_path: Path) -> None:
+def test_each_removes_only_its_own_unknown_or_ended_groups(
+    servers: list[Server], cluster: cluster_record.ClusterRecord, tmp_path: Path
+) -> None:
     ours, theirs = servers
     unknown, kept = ours.counting(resources=ONE_RANK), ours.counting(resources=ONE_RANK)
     pids = {job: job.pid(0) for job in (unknown, kept)}
@@ -64,12 +66,13 @@ def test_each_removes_only_its_own_unknown_or_ended_groups(servers: list[Server]
 
     ours.kill()  # and its database is restored from a copy that does not know one of the jobs
     store = store_of(ours)
-    with writing(store._engine) as connection:
+    with write_transaction(store._engine) as connection:
         connection.execute(delete(JOBS).where(JOBS.c.id == unknown.id))
     owner, stranger = f"ks-{store.installation()}", "ks-ffffffff"
     store.close()
     folders = {
-        name: cluster_record.shared_memory(cluster.id) / f"job-{letter * 12}.1.0@{name}" for name, letter in ((owner, "a"), (stranger, "b"))
+        name: cluster_record.cluster_shm_folder(cluster.id) / f"job-{letter * 12}.1.0@{name}"
+        for name, letter in ((owner, "a"), (stranger, "b"))
     }
     sleepers = {name: subprocess.Popen(["sleep", "1000"], env={MARK: folder.name}) for name, folder in folders.items()}
     for folder in folders.values():

@@ -137,7 +137,7 @@ def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server, 
 def test_a_job_is_seen_and_recovers_while_rays_control_service_stands_still(own_server: Server) -> None:
     job = own_server.training(checkpoint={"every_steps": 20})
     job.wait_step(10)
-    victim, cluster = job.pid(1), embedded_cluster.find(own_server.state_dir)
+    victim, cluster = job.pid(1), embedded_cluster.find_cluster(own_server.state_dir)
     assert cluster is not None
     service = cluster_processes.find_head(cluster)["gcs_server"]
     service.suspend()

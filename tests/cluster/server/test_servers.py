@@ -50,14 +50,14 @@ class Server:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[cluster_record.Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[cluster_record.ClusterRecord]:
     state = tmp_path_factory.mktemp("cluster")
-    yield embedded_cluster.start(state, nodes=1)
-    embedded_cluster.stop(state)
+    yield embedded_cluster.start_cluster(state, nodes=1)
+    embedded_cluster.stop_cluster(state)
 
 
 @pytest.fixture
-def environment(postgres: PostgresServer, cluster: cluster_record.Cluster, tmp_path: Path) -> dict[str, str]:
+def environment(postgres: PostgresServer, cluster: cluster_record.ClusterRecord, tmp_path: Path) -> dict[str, str]:
     own = {name: value for name, value in os.environ.items() if not name.startswith(("KEEPSTEP_", "RAY_"))}
     return own | {
         "KEEPSTEP_DATABASE_URL": postgres.new_database(), "KEEPSTEP_RAY_ADDRESS": cluster.address, "KEEPSTEP_TOKEN": TOKEN,

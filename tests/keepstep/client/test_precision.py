@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.core.experiments.studies.precision import compare
+from orchestrator.core.experiments.studies.precision import compare_curves
 from orchestrator.core.experiments.trials import trial_spec
 from orchestrator.core.spec.experiments import Study
 from orchestrator.core.spec.job_spec import JobSpec
@@ -60,12 +60,12 @@ def test_a_callback_keeps_the_seed_of_the_script() -> None:
 
 KERAS = """
 import keras, tf_keras, keepstep, numpy
-from keepstep.frameworks.trials import fp32_problem
+from keepstep.frameworks.trials import find_fp32_problem
 keras.mixed_precision.set_global_policy("mixed_float16")
 early = keras.layers.Dense(2)
 keepstep.start()
-assert "early still uses float16" in fp32_problem({"early": early})
-assert fp32_problem({"late": keras.layers.Dense(2)}) is None
+assert "early still uses float16" in find_fp32_problem({"early": early})
+assert find_fp32_problem({"late": keras.layers.Dense(2)}) is None
 tf_keras.mixed_precision.set_global_policy("mixed_float16")
 for library in (keras, tf_keras):
     for dtype in (None, "mixed_bfloat16"):
@@ -75,15 +75,15 @@ assert half.dtype == "bfloat16" and (full.numpy() == half.numpy()).all()
 """
 COMPILED = """
 import torch, keepstep
-from keepstep.frameworks.trials import fp32_problem
+from keepstep.frameworks.trials import find_fp32_problem
 keepstep.start()
 @torch.compile(backend="aot_eager", fullgraph=True)
 def square(x):
     with torch.autocast("cpu"):
         return x @ x
 assert square(torch.ones(2, 2)).dtype == torch.float32
-assert fp32_problem({"model": torch.nn.Linear(2, 2)}) is None
-assert "model still uses torch.bfloat16" in fp32_problem({"model": torch.nn.Linear(2, 2).bfloat16()})
+assert find_fp32_problem({"model": torch.nn.Linear(2, 2)}) is None
+assert "model still uses torch.bfloat16" in find_fp32_problem({"model": torch.nn.Linear(2, 2).bfloat16()})
 """
 
 
@@ -108,14 +108,14 @@ def test_fp32_can_be_forced(request: pytest.FixtureRequest, script: str, launche
     ],
 )
 def test_verdicts(change: Callable[[int, float], float], verdict: str, parts_at: int | None, words: str) -> None:
-    result = compare(FALLING, {step: change(step, loss) for step, loss in FALLING.items()}, 0.02)
+    result = compare_curves(FALLING, {step: change(step, loss) for step, loss in FALLING.items()}, 0.02)
     assert (result.verdict, result.parts_at) == (verdict, parts_at)
     assert words in result.message
 
 
 def test_odd_references() -> None:
-    assert compare({1: nan}, {1: 1.0}, 0.02).verdict == compare({1: 1.0}, {2: 1.0}, 0.02).verdict == "unknown"
-    assert compare({1: 0.0}, {1: 1.0}, 0.02).verdict == "differ"
+    assert compare_curves({1: nan}, {1: 1.0}, 0.02).verdict == compare_curves({1: 1.0}, {2: 1.0}, 0.02).verdict == "unknown"
+    assert compare_curves({1: 0.0}, {1: 1.0}, 0.02).verdict == "differ"
 
 
 def test_a_trial_need_not_finish_the_job() -> None:

@@ -11,13 +11,21 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.pytorch.loaders.replay import UNKNOWN, warn_lost
+from keepstep.frameworks.plain import PlainAdapter
+from keepstep.frameworks.pytorch.loaders.replay import UNKNOWN, warn_state_lost
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.reporting.fingerprints import LINE_BYTES, fingerprints, from_log, to_lines
+from keepstep.rank.reporting.fingerprints import LINE_BYTES, fingerprint_state, format_fingerprints, parse_fingerprints
 from keepstep.reasons import EventReason
 from keepstep.run import Run
-from orchestrator.core.experiments.studies.resume import Answer, Trace, TrialWarning, judge, judge_alone, pauses, read_trace
+from orchestrator.core.experiments.studies.resume import (
+    ResumeStudyResult,
+    TrialTrace,
+    TrialWarning,
+    choose_pause_steps,
+    judge_traces,
+    judge_undisturbed,
+    read_trace,
+)
 from orchestrator.core.experiments.trials import trial_spec
 from orchestrator.core.spec.experiments import Study
 from orchestrator.core.spec.job_spec import JobSpec
@@ -28,7 +36,7 @@ STEPS, KILL, SUSPEND = 30, 11, 19
 
 
 @cache
-def train(run: int, noise: float = 0.0, fault: str | None = None, unsaved: str = "") -> Trace:
+def train(run: int, noise: float = 0.0, fault: str | None = None, unsaved: str = "") -> TrialTrace:
     """Train a small network. ``run`` seeds the ``noise`` of its gradients. ``fault`` happens at the first restart; None: no restarts."""
     torch.manual_seed(0)
     inputs, jitter = torch.randn(STEPS + 1, 16, 8), torch.Generator().manual_seed(run)
@@ -57,18 +65,18 @@ def train(run: int, noise: float = 0.0, fault: str | None = None, unsaved: str =
         parts = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "data": {"position": position}}
         parts |= {"trainer": {"history": history, "best": f"/jobs/job-{run}/best.pt"}, "random": {"torch": torch.get_rng_state()}}
         metrics = {"loss": loss.item(), "seen": float(seen), "tokens": 1000.0 + run}
-        state = fingerprints([(name, part) for name, part in parts.items() if name != unsaved], metrics, [f"job-{run}"])
-        logs[0 if fault is None else (step > KILL) + (step > SUSPEND), 0] += "".join(to_lines(step, state))
+        state = fingerprint_state([(name, part) for name, part in parts.items() if name != unsaved], metrics, [f"job-{run}"])
+        logs[0 if fault is None else (step > KILL) + (step > SUSPEND), 0] += "".join(format_fingerprints(step, state))
     return read_trace(logs, (), () if fault is None else EVENTS)
 
 
-def study(fault: str, noise: float = 0.0, unsaved: str = "", run: int = 0) -> Answer:
-    return judge(train(run, noise, None, unsaved), train(run + 1, noise, fault, unsaved), train(run + 2, noise, None, unsaved))
+def study(fault: str, noise: float = 0.0, unsaved: str = "", run: int = 0) -> ResumeStudyResult:
+    return judge_traces(train(run, noise, None, unsaved), train(run + 1, noise, fault, unsaved), train(run + 2, noise, None, unsaved))
 
 
 @pytest.mark.slow
 def test_clocks_and_paths_do_not_spoil_exact() -> None:
-    answer = judge(train(0), train(1, fault=""))
+    answer = judge_traces(train(0), train(1, fault=""))
     assert (answer.verdict, answer.ignored) == ("exact", ["metrics/tokens", "trainer/history/*/eval_runtime"])
 
 
@@ -122,9 +130,9 @@ def test_noise_raises_no_false_alarm(noise: float) -> None:
 
 def test_warnings_decide_only_if_they_are_certain(capsys: pytest.CaptureFixture[str]) -> None:
     def verdict(reason: EventReason, text: str) -> str:
-        return judge(train(0), replace(train(1, fault=""), warnings=(TrialWarning(reason, text),))).verdict
+        return judge_traces(train(0), replace(train(1, fault=""), warnings=(TrialWarning(reason, text),))).verdict
 
-    warn_lost(Run(read_environment({}), Plain()), "an average", "Do something")
+    warn_state_lost(Run(read_environment({}), PlainAdapter()), "an average", "Do something")
     assert [verdict(EventReason.STATE_NOT_SAVED, text) for text in (capsys.readouterr().err, UNKNOWN)] == ["exact"] * 2
     assert verdict(EventReason.STATE_NOT_SAVED, "ema is in no part") == verdict(EventReason.LOOP_STARTS_OVER, "") == "differs"
 
@@ -133,34 +141,34 @@ def test_a_trial_that_proves_nothing_is_never_exact() -> None:
     undisturbed, disturbed = train(0), train(1, fault="")
     gap = {place: state for place, state in disturbed.states.items() if place != (20, 0)}
     for changes in ({"events": frozenset()}, {"resumed": (0, SUSPEND)}, {"states": gap}, {"states": {}}):
-        assert judge(undisturbed, replace(disturbed, **changes), train(2)).verdict == "unknown"
+        assert judge_traces(undisturbed, replace(disturbed, **changes), train(2)).verdict == "unknown"
     shorter = replace(undisturbed, states={place: state for place, state in undisturbed.states.items() if place[0] <= 25})
-    assert "went on to step 30, but it should end at step 25" in judge(shorter, disturbed).message
-    only_metrics = Trace({(step, 0): fingerprints([], {"loss": 1.0}, []) for step in (1, 2, 3)})
-    assert "never calls `run.restore`" in judge_alone(only_metrics).message
-    assert judge_alone(Trace({(1, 0): undisturbed.states[1, 0]})).verdict == "unknown"
-    assert judge_alone(undisturbed) is None
+    assert "went on to step 30, but it should end at step 25" in judge_traces(shorter, disturbed).message
+    only_metrics = TrialTrace({(step, 0): fingerprint_state([], {"loss": 1.0}, []) for step in (1, 2, 3)})
+    assert "never calls `run.restore`" in judge_undisturbed(only_metrics).message
+    assert judge_undisturbed(TrialTrace({(1, 0): undisturbed.states[1, 0]})).verdict == "unknown"
+    assert judge_undisturbed(undisturbed) is None
 
 
 def test_pauses_leave_steps_before_between_and_after() -> None:
-    assert all(0 < pauses(steps)[0] < pauses(steps)[1] < steps for steps in range(3, 300))
+    assert all(0 < choose_pause_steps(steps)[0] < choose_pause_steps(steps)[1] < steps for steps in range(3, 300))
 
 
 def test_lines_survive_other_output_and_damage() -> None:
-    state = fingerprints([("model", {"x" * length: np.arange(70.0) for length in range(1, 300)})], {"loss": float("nan")}, [])
-    lines = list(to_lines(7, state))
+    state = fingerprint_state([("model", {"x" * length: np.arange(70.0) for length in range(1, 300)})], {"loss": float("nan")}, [])
+    lines = list(format_fingerprints(7, state))
     assert max(map(len, lines)) <= LINE_BYTES
-    assert from_log("".join(f"50 %|##{line[:-1]} 3 it/s\n" for line in lines)) == {7: state}
-    assert from_log("".join([lines[0][:90], *lines[1:]])) == {}
+    assert parse_fingerprints("".join(f"50 %|##{line[:-1]} 3 it/s\n" for line in lines)) == {7: state}
+    assert parse_fingerprints("".join([lines[0][:90], *lines[1:]])) == {}
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64, torch.complex64, torch.int64])
 def test_one_changed_element_changes_the_fingerprint(dtype: torch.dtype) -> None:
     array = torch.ones(300, 300, dtype=dtype).T
-    before = fingerprints([("model", array)], {}, [])
-    assert fingerprints([("model", array.contiguous())], {}, []) == before
+    before = fingerprint_state([("model", array)], {}, [])
+    assert fingerprint_state([("model", array.contiguous())], {}, []) == before
     array[-1, -1] = 2
-    assert fingerprints([("model", array)], {}, []) != before
+    assert fingerprint_state([("model", array)], {}, []) != before
 
 
 def test_a_trial_stays_out_of_the_storage_of_the_job() -> None:
@@ -173,5 +181,5 @@ def test_a_trial_stays_out_of_the_storage_of_the_job() -> None:
 
 @pytest.mark.slow
 def test_ranks_log_their_own_state(warm: Warm, shm: Path) -> None:
-    answer = judge(trace_of(warm, shm, 2, "train_studied.py -", [6]), trace_of(warm, shm, 2, "train_studied.py -", [3, 6]))
+    answer = judge_traces(trace_of(warm, shm, 2, "train_studied.py -", [6]), trace_of(warm, shm, 2, "train_studied.py -", [3, 6]))
     assert (answer.verdict, answer.step, answer.part, answer.rank) == ("differs", 4, "noise", 1), answer.message

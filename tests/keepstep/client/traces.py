@@ -7,13 +7,13 @@ from itertools import pairwise
 from pathlib import Path
 
 from keepstep.reasons import EventReason
-from orchestrator.core.experiments.studies.resume import Trace, read_trace
+from orchestrator.core.experiments.studies.resume import TrialTrace, read_trace
 from tests.keepstep.warm import Warm
 
 EVENTS = (EventReason.DRILL_INJECTED, EventReason.RESUME_REQUESTED)
 
 
-def trace_of(warm: Warm, shm: Path, ranks: int, command: str, ends: list[int], **variables: str) -> Trace:
+def trace_of(warm: Warm, shm: Path, ranks: int, command: str, ends: list[int], **variables: str) -> TrialTrace:
     """Run a trial in generations that end after the given steps."""
     logs = {}
     for file in shm.iterdir():

@@ -106,9 +106,9 @@ def test_settings_that_would_not_reach_all_ranks_are_refused() -> None:
     assert "pass it with --config_file" in str(applied(command))
     for form in (command, command.split()):
         with pytest.raises(BadInput, match="pass it with --config_file"):
-            job_file.read({"framework": "transformers", "command": form})
+            job_file.read_job_file({"framework": "transformers", "command": form})
     for other in ("accelerate launch --config-file c.yaml a.py", "torchrun a.py", "", None):
-        job_file.read({"framework": "transformers", "command": other})
+        job_file.read_job_file({"framework": "transformers", "command": other})
     assert applied("deepspeed a.py") is None
     Path(".deepspeed_env").write_text("NCCL_IB_DISABLE=1")
     assert "move its variables to `env`" in str(applied("deepspeed a.py"))

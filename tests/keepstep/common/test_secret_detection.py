@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.common.validation.secret_detection import exposed, has_url_secret
+from keepstep.common.validation.secret_detection import find_secrets, has_url_secret
 from tests.machine_speed import limit_cpu_time
 
 
@@ -28,7 +28,7 @@ def test_passwords_in_urls(text: str, expected: bool) -> None:
 
 
 def test_names_count_too() -> None:
-    assert exposed({"API_TOKEN": "x", "LR": "0.1", "DB": "x://u:p@h"}) == ["API_TOKEN", "DB"]
+    assert find_secrets({"API_TOKEN": "x", "LR": "0.1", "DB": "x://u:p@h"}) == ["API_TOKEN", "DB"]
 
 
 @pytest.mark.parametrize("part", ["://:", "://:1", "://:@", "&a=1", "&a", "%41"])

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from keepstep.common.network import store
-from keepstep.common.network.agreement import Agreement
+from keepstep.common.network.agreement import RankAgreement
 from keepstep.common.network.listener_guard import listen_only_at
 from keepstep.common.network.store import RemoteStore, ServedStore
 
@@ -28,7 +28,7 @@ def served() -> Iterator[ServedStore]:
 def test_ranks_follow_rank_0_whatever_a_stranger_sends(served: ServedStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "ANSWER_S", 60)
     address = served.listener.getsockname()
-    first, second = Agreement(served, 0, 2, "secret"), Agreement(RemoteStore(address), 1, 2, "secret")
+    first, second = RankAgreement(served, 0, 2, "secret"), RankAgreement(RemoteStore(address), 1, 2, "secret")
     assert second.interval(8) is None
     with socket.create_connection(address) as stranger:
         stranger.sendall(b"keepstep/stop=1\n")

@@ -14,10 +14,10 @@ import numpy as np
 import pytest
 
 from keepstep.common.script_loops import find_step_loops
-from keepstep.common.user_code import Call, is_user_file
+from keepstep.common.user_code import UserFrame, is_user_file
 from keepstep.data import Batches
-from keepstep.protocol.notes import notes
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.protocol.notes import read_notes
+from keepstep.snapshot.formats.slots import list_snapshots
 from keepstep.state.stage_keys import StageKey
 from tests.keepstep.disguises import disguise
 from tests.keepstep.local_runs import plain_run, resumed_run
@@ -67,9 +67,9 @@ def test_work_between_epochs_is_repeated(
         script = disguise(script, tmp_path)
         assert [name for name in ("Temperature", "degrees", "log", "job", "endless") if name in script.read_text()] == []
     execute(script, plain_run(shm), last=4)
-    execute(script, resumed_run(shm, max(held.step for held in holdings(shm, [0], verify=False))))
+    execute(script, resumed_run(shm, max(held.step for held in list_snapshots(shm, [0], verify=False))))
     assert float(capsys.readouterr().out) == 28 * (9 + 3 + 1)
-    assert not notes(shm, ())
+    assert not read_notes(shm, ())
 
 
 def test_the_whole_package_that_restores_is_user_code(tmp_path: Path) -> None:
@@ -122,7 +122,7 @@ def read_loops(folder: Path, source: str) -> list[Any]:
     line = next(number for number, text in enumerate(source.splitlines(), 1) if "job.step()" in text)
     parts = {"rows": Batches(4, 2), "decay": SimpleNamespace()}
     variables = parts | {"job": plain_run(None), "args": SimpleNamespace(steps=3), "self": SimpleNamespace(**parts), "left": 2}
-    return find_step_loops([Call(str(script), line, variables, {})], parts.values(), ())
+    return find_step_loops([UserFrame(str(script), line, variables, {})], parts.values(), ())
 
 
 @pytest.mark.parametrize(

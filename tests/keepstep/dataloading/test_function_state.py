@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from keepstep.dataloading.function_state import MAX_BYTES, memory_of
+from keepstep.dataloading.function_state import MAX_BYTES, digest_reachable_state
 
 IMPORTS = "import abc, dataclasses, functools, logging, random, re, sqlite3, numpy, torch\n"
 REMEMBERING = [
@@ -39,7 +39,7 @@ FORGETTING = [
 def test_only_a_function_that_forgets_keeps_its_digest(monkeypatch: pytest.MonkeyPatch, code: str) -> None:
     monkeypatch.setitem(sys.modules, "script", script := ModuleType("script"))
     exec(IMPORTS + code, vars(script))
-    before = memory_of(script.f)
-    assert memory_of(script.f) == before
+    before = digest_reachable_state(script.f)
+    assert digest_reachable_state(script.f) == before
     script.f(1)
-    assert (before is None, memory_of(script.f) != before) == (code in UNREADABLE, code in REMEMBERING)
+    assert (before is None, digest_reachable_state(script.f) != before) == (code in UNREADABLE, code in REMEMBERING)

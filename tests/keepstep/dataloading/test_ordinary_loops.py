@@ -14,8 +14,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from keepstep.data import Batches
 from keepstep.run import Run
-from keepstep.snapshot.formats.slots import holdings, pinned_steps
-from orchestrator.core.experiments.studies.resume import pauses
+from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps
+from orchestrator.core.experiments.studies.resume import choose_pause_steps
 from tests.keepstep.dataloading.prefetchers import delayed, threaded
 from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
 
@@ -42,7 +42,7 @@ def epochs(run: Run, dies_after: int = 0, batch_size: int = 2, stops_after: int 
 
 
 def newest(shm: Path) -> int:
-    return max(held.step for held in holdings(shm, [0], verify=False))
+    return max(held.step for held in list_snapshots(shm, [0], verify=False))
 
 
 def break_off(train: Callable[[], Any]) -> None:
@@ -155,7 +155,7 @@ def test_the_first_step_after_a_restart_may_end_an_epoch(shm: Path, kind: Any) -
 
 
 def test_a_study_kills_at_the_end_of_an_epoch_if_it_can() -> None:
-    assert (pauses(30, range(3, 31, 3)), pauses(30, [25])) == ((12, 19), (11, 19))
+    assert (choose_pause_steps(30, range(3, 31, 3)), choose_pause_steps(30, [25])) == ((12, 19), (11, 19))
 
 
 def test_only_what_the_script_changes_in_place_is_restored_in_place(shm: Path) -> None:

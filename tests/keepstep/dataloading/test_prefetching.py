@@ -20,12 +20,12 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import RandomSampler, StatefulDistributedSampler
 
 from keepstep.data import Batches, mark_repeatable, set_prefetch_depth
-from keepstep.frameworks.plain import Plain
-from keepstep.protocol.notes import notes
+from keepstep.frameworks.plain import PlainAdapter
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.formats.slots import list_snapshots
 from tests.keepstep.dataloading.prefetchers import delayed, moved, threaded
 from tests.keepstep.frameworks.torch_runs import torch_run
 
@@ -97,7 +97,7 @@ def epochs(make: Callable[[], Any]) -> Iterator[Any]:
 def start(shm: Path, step: int) -> Run:
     StatusPage.create(shm / "board-0", 0, 0)
     restore = f'{{"step": {step}, "source": "memory", "staged": null}}' if step else "null"
-    return Run(read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore}), Plain())
+    return Run(read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore}), PlainAdapter())
 
 
 def train(shm: Path, step: int, last: int, wrap: Wrap, way: str) -> dict[int, list[Any]]:
@@ -125,11 +125,11 @@ def train(shm: Path, step: int, last: int, wrap: Wrap, way: str) -> dict[int, li
 
 
 def warnings(shm: Path) -> str:
-    return " ".join(text for _, _, text in notes(shm, ()).values())
+    return " ".join(text for _, _, text in read_notes(shm, ()).values())
 
 
 def newest(shm: Path) -> int:
-    return max((one.step for one in holdings(shm, [0], verify=False) if one.valid), default=0)
+    return max((one.step for one in list_snapshots(shm, [0], verify=False) if one.valid), default=0)
 
 
 def check_restarts(shm: Path, wrap: Wrap, way: str, kills: Any) -> int:

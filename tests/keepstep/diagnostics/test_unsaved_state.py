@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from keepstep.diagnostics import object_walk
-from keepstep.diagnostics.script_analysis import Script
-from keepstep.protocol.notes import notes
+from keepstep.diagnostics.script_analysis import ScriptAnalysis
+from keepstep.protocol.notes import read_notes
 from tests.keepstep.disguises import disguise
 from tests.keepstep.frameworks.torch_runs import torch_run
 
@@ -258,7 +258,7 @@ def written(folder: Path, **pieces: str) -> Path:
 
 
 def named(shm: Path) -> list[str]:
-    return sorted("".join(NAMED.findall(text)[0]) for _, _, text in notes(shm, ()).values())
+    return sorted("".join(NAMED.findall(text)[0]) for _, _, text in read_notes(shm, ()).values())
 
 
 @pytest.mark.parametrize("case", [case if case in FAST else pytest.param(case, marks=pytest.mark.slow) for case in CASES])
@@ -283,7 +283,7 @@ def test_names_and_installation_change_no_warning(shm: Path, tmp_path: Path, cas
 
 def test_a_warning_gives_the_remedy_by_the_second_step(shm: Path, tmp_path: Path) -> None:
     execute(shm, written(tmp_path, **CASES["counter"][1]), 2)
-    ((_, _, text),) = notes(shm, ()).values()
+    ((_, _, text),) = read_notes(shm, ()).values()
     assert "`global_step = run.restore(global_step=global_step, ...).global_step`" in text
 
 
@@ -329,6 +329,6 @@ def test_a_look_keeps_no_tensor_alive(shm: Path) -> None:
     ],
 )
 def test_what_a_loop_carries(body: str, carried: set[str]) -> None:
-    script = Script()
+    script = ScriptAnalysis()
     script.add(f"while True:\n    {body}\n    run.step()", [3 + body.count("\n")], {})
     assert script.carried == carried

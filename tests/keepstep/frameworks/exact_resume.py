@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.formats.slots import list_snapshots
 from tests.keepstep.warm import Warm
 
 
@@ -19,7 +19,7 @@ def step_lines(output: dict[str, str]) -> dict[str, str]:
 
 def newest_complete_step(shm: Path, ranks: int) -> int:
     """The newest step that every rank holds whole."""
-    found = [{h.step for h in holdings(shm, [rank], verify=True) if h.valid} for rank in range(ranks)]
+    found = [{h.step for h in list_snapshots(shm, [rank], verify=True) if h.valid} for rank in range(ranks)]
     return max(set.intersection(*found))
 
 

@@ -11,9 +11,9 @@ import torch
 from safetensors.torch import load_file
 
 import keepstep
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.verification import read_sketches
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.formats.slots import list_snapshots
 from tests.keepstep.frameworks.exact_resume import newest_complete_step, step_lines
 from tests.keepstep.local_runs import assert_verified, store_checkpoint
 from tests.keepstep.warm import Warm
@@ -37,7 +37,7 @@ class ShardedRuns:
         return self.launcher.run(self.shm, self.ranks, f"{self.program} {args}", [code] * self.ranks, restore, **variables)[0]
 
     def warnings(self) -> str:
-        return "\n".join(text for _, _, text in notes(self.shm, ()).values())
+        return "\n".join(text for _, _, text in read_notes(self.shm, ()).values())
 
     def assert_exact(self, args: str, kills: dict[int, int]) -> dict[str, str]:
         """``kills``: the step that a kill follows, and the one that must be saved then. Return the lines of the undisturbed run."""
@@ -59,7 +59,7 @@ class ShardedRuns:
 
     def _find_repeat(self, newest: int) -> tuple[int, bool]:
         """Return the step from which a first recovery resumes, and whether all ranks have its sketch."""
-        held = ({each.step for each in holdings(self.shm, [rank], verify=False)} for rank in range(self.ranks))
+        held = ({each.step for each in list_snapshots(self.shm, [rank], verify=False)} for rank in range(self.ranks))
         sketched = set.intersection(*(steps & set(read_sketches(self.shm, rank)) for rank, steps in enumerate(held)))
         return max(sketched, default=newest), bool(sketched)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from tests.keepstep.frameworks.exact_resume import newest_complete_step, trained
 from tests.keepstep.warm import Warm
 
@@ -22,5 +22,5 @@ def reads_of_exact_restart(warm: Warm, shm: Path, folder: Path, ranks: int, args
             assert found == {key: expected[key] for key in (*found, f"step={kill}" if kill else "weights=")}
         reads.append((folder / "reads").stat().st_size)
         restore = {"step": newest_complete_step(shm, ranks), "source": "memory", "staged": None}
-    assert not notes(shm, ())
+    assert not read_notes(shm, ())
     return reads[1]

@@ -24,9 +24,9 @@ import torch
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
-from keepstep.integrations.trainers.attribute_tracking import Attributes, by_class
-from keepstep.state.model_files import Move, location
-from keepstep.state.tree import flatten, unflatten
+from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
+from keepstep.state.model_files import FolderRelocation, current_folders
+from keepstep.state.tree import flatten_tree, unflatten_tree
 
 
 class Mode(enum.Enum):
@@ -57,11 +57,11 @@ class Callback:
 class Tracked:
     def __init__(self, *owners: Any, **parts: Any) -> None:
         self.warnings: dict[str, str] = {}
-        self.attributes = Attributes(by_class(owners), parts, lambda _, key, text: self.warnings.update({key: text}))
+        self.attributes = AttributeTracker(name_by_class(owners), parts, lambda _, key, text: self.warnings.update({key: text}))
 
     def snapshot(self) -> Any:
-        skeleton, leaves = flatten(self.attributes.state_dict())
-        return unflatten(skeleton, [copy.deepcopy(leaf) for _, leaf in leaves])
+        skeleton, leaves = flatten_tree(self.attributes.state_dict())
+        return unflatten_tree(skeleton, [copy.deepcopy(leaf) for _, leaf in leaves])
 
 
 def network() -> nn.Module:
@@ -226,7 +226,9 @@ def test_a_saved_value_that_no_longer_fits_is_named() -> None:
 def test_a_checkpoint_cannot_name_a_function_to_call(kind: str, tmp_path: Path) -> None:
     said: list[str] = []
     nodes = {"made": [["os", "mkdir"], {"path": str(tmp_path / "proof")}], "generator": [["os", "getcwd"], None, {}]}
-    Attributes({"owner": nn.Module()}, {}, lambda *words: said.append(words[2])).load_state_dict({"owner": {"rule": {kind: nodes[kind]}}})
+    AttributeTracker({"owner": nn.Module()}, {}, lambda *words: said.append(words[2])).load_state_dict(
+        {"owner": {"rule": {kind: nodes[kind]}}}
+    )
     assert "KeepStep does not restore os." in said[0]
     assert not (tmp_path / "proof").exists()
 
@@ -344,15 +346,15 @@ def test_a_retry_gets_copies_of_the_model_files_that_attributes_name(tmp_path: P
     before.top += [(0.5, str(tmp_path / "first/a.pt")), (0.7, "b.pt")]
     for name in ("kept.pt", "a.pt", "b.pt", "best.pth", "other.pt"):
         Path(name).write_text(name)
-    state, earlier = tracked.snapshot(), location()
+    state, earlier = tracked.snapshot(), current_folders()
     Path("b.pt").unlink()
     monkeypatch.chdir(tmp_path / "retry")
     retry = Tracked(after := Callback(fixed="kept.pt", top=[]))
     retry.attributes.load_state_dict(state)
-    Move(earlier).copy_best_files()
+    FolderRelocation(earlier).copy_best_files()
     assert after.top == [(0.5, str(tmp_path / "retry/a.pt")), (0.7, "b.pt")]
     assert {path.read_text() for path in Path().glob("[a-z]*")} == {"kept.pt", "a.pt", "best.pth"}
     Path("best.pth").write_text("better")
-    Move(earlier).copy_best_files()  # as a finished stage does at every restart
+    FolderRelocation(earlier).copy_best_files()  # as a finished stage does at every restart
     assert Path("best.pth").read_text() == "better"
     assert list(retry.warnings) == [str(tmp_path / "first/b.pt")]

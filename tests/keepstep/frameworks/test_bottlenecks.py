@@ -9,14 +9,14 @@ import pytest
 
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.status_page import StatusPage
-from orchestrator.core.insights.bottleneck import Bottleneck
+from orchestrator.core.insights.bottleneck import BottleneckVerdict
 from tests.keepstep.warm import Warm
 from tests.orchestrator.bottlenecks import bottleneck_for
 
 pytestmark = pytest.mark.slow
 
 
-def verdict(shm: Path, ranks: int, framework: str = "pytorch") -> Bottleneck:
+def verdict(shm: Path, ranks: int, framework: str = "pytorch") -> BottleneckVerdict:
     times = [StatusPage.open(shm / f"board-{rank}").read().times for rank in range(ranks)]
     print(times)
     return bottleneck_for(*times, framework=framework)

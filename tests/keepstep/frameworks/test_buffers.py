@@ -11,10 +11,10 @@ import pytest
 import torch
 
 import keepstep
-from keepstep.protocol.notes import notes
-from keepstep.state.elastic import same
+from keepstep.protocol.notes import read_notes
+from keepstep.state.elastic import trees_equal
 from keepstep.state.sequences import COLUMNS, DEQUE, NAMED, NUMBERS, STACKED, pack_sequences, unpack_sequences
-from keepstep.state.tree import StateError, flatten, unflatten
+from keepstep.state.tree import StateError, flatten_tree, unflatten_tree
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import plain_run, resumed_run, store_checkpoint
 
@@ -59,9 +59,9 @@ def test_buffers_are_restored_in_place(shm: Path, tmp_path: Path, start: Any) ->
     play(start(shm, 0), 1)
     play(start(shm, 1), 4)
     found = play(start(shm, 4), 5)
-    assert same(found, play(plain_run(None), 5))
-    assert not notes(shm, ())
-    assert same(keepstep.load(store_checkpoint(shm, tmp_path, 5, 1)).read("ring"), found[0])
+    assert trees_equal(found, play(plain_run(None), 5))
+    assert not read_notes(shm, ())
+    assert trees_equal(keepstep.load(store_checkpoint(shm, tmp_path, 5, 1)).read("ring"), found[0])
 
 
 @pytest.mark.parametrize(
@@ -69,13 +69,13 @@ def test_buffers_are_restored_in_place(shm: Path, tmp_path: Path, start: Any) ->
     [[], [()], [1, 1.0, True, 2**70], [np.array(1), np.int8(1), np.ones(0)], [np.ones(n) for n in range(20)], [deque([1]), deque()]],
 )
 def test_odd_entries_keep_their_types(entries: list[Any]) -> None:
-    flatten(packed := pack_sequences(deque(entries)))
-    assert same(unpack_sequences(packed), deque(entries))
+    flatten_tree(packed := pack_sequences(deque(entries)))
+    assert trees_equal(unpack_sequences(packed), deque(entries))
 
 
 @pytest.mark.parametrize("kind", [deque, list])
 def test_many_entries_need_few_arrays(kind: Any) -> None:
-    assert len(flatten(pack_sequences(kind(map(move, range(1100)))))[1]) < 15
+    assert len(flatten_tree(pack_sequences(kind(map(move, range(1100)))))[1]) < 15
 
 
 def test_a_named_tuple_without_its_class_keeps_its_fields() -> None:
@@ -99,7 +99,7 @@ def test_a_forged_length_is_refused(key: str) -> None:
 )
 def test_a_saved_byte_cannot_become_many_objects(skeleton: Any, shape: tuple[int, ...]) -> None:
     with pytest.raises(StateError, match="invalid"):
-        unpack_sequences(unflatten(skeleton, [np.zeros(shape, bool)]))
+        unpack_sequences(unflatten_tree(skeleton, [np.zeros(shape, bool)]))
 
 
 def descend(run: Any, hold: Any, last: int) -> list[Any]:
@@ -130,4 +130,4 @@ def descend(run: Any, hold: Any, last: int) -> list[Any]:
 )
 def test_the_scripts_own_arrays_get_the_saved_values(shm: Path, start: Any, hold: Any) -> None:
     descend(start(shm, 0), hold, 2)
-    assert same(descend(start(shm, 2), hold, 3), descend(plain_run(None), hold, 3))
+    assert trees_equal(descend(start(shm, 2), hold, 3), descend(plain_run(None), hold, 3))

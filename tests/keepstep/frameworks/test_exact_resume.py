@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
-from keepstep.snapshot.formats.slots import holdings, pinned_steps
+from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps
 from tests.keepstep.frameworks.exact_resume import final_weights, newest_complete_step, step_lines
 from tests.keepstep.group import Group, alone
 from tests.keepstep.warm import Warm
-from workers.checkpoint.catalog import stage
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.catalog import stage_checkpoint
+from workers.checkpoint.writer import commit_checkpoint, write_share
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ def test_torch_killed_twice(warm: Warm, shm: Path, tmp_path: Path) -> None:
     assert "restored=0" in first
     assert pinned_steps(shm, [0]) == {0: 5}
     share = write_share(shm, str(tmp_path), 5, 1, warm.generation, 0, 1, [0])
-    record = commit(str(tmp_path), "job", 1, warm.generation, 5, 1, [share], 0.0, 1.0)
+    record = commit_checkpoint(str(tmp_path), "job", 1, warm.generation, 5, 1, [share], 0.0, 1.0)
 
     assert newest_complete_step(shm, 1) == 7
     (second,) = warm.run(shm, 1, "train_torch.py 12 kill:0:9", [-9], from_memory(7), KEEPSTEP_EVERY_STEPS="5")
@@ -51,7 +51,7 @@ def test_torch_killed_twice(warm: Warm, shm: Path, tmp_path: Path) -> None:
     board = StatusPage.open(shm / "board-0").read()
     assert (board.restored, board.step, board.reports_steps) == (7, 9, True)
 
-    assert stage(record.url, shm, "staged", [0], 1) is None
+    assert stage_checkpoint(record.url, shm, "staged", [0], 1) is None
     (third,) = warm.run(shm, 1, "train_torch.py 12", [0], {"step": 5, "source": "storage", "staged": "staged"}, KEEPSTEP_EVERY_STEPS="5")
     assert third["restored=5"] == "source=storage"
     assert final_weights(third) == final_weights(straight)
@@ -73,7 +73,7 @@ def test_two_ranks_with_gloo(warm: Warm, shm: Path, tmp_path: Path) -> None:
         assert final_weights(resumed[rank]) == final_weights(straight[rank])
         assert step_lines(broken[rank]).items() <= step_lines(straight[rank]).items()
         assert list(step_lines(resumed[rank]).items()) == list(step_lines(straight[rank]).items())[step:]
-    assert {h.step for h in holdings(shm, [0, 1], verify=True) if h.valid} >= {9}
+    assert {h.step for h in list_snapshots(shm, [0, 1], verify=True) if h.valid} >= {9}
 
 
 def test_sigterm_ends_both_ranks_after_the_same_step_with_a_last_snapshot(shm: Path, groups: list[Group]) -> None:
@@ -118,7 +118,7 @@ def test_a_checkpoint_request_pins_that_step(shm: Path, groups: list[Group]) -> 
     process.stdin.write("\n" * 7)
     group.wait([0])
     assert pinned_steps(shm, [0]) == {0: 3}
-    assert {h.step for h in holdings(shm, [0], verify=True)} == {3, 8}
+    assert {h.step for h in list_snapshots(shm, [0], verify=True)} == {3, 8}
 
 
 def test_keras_in_the_middle_of_an_epoch(warm_tensorflow: Warm, shm: Path, tmp_path: Path) -> None:
@@ -146,7 +146,7 @@ def test_keras_callbacks_resume_through_two_fits(warm_tensorflow: Warm, shm: Pat
             begun |= {key for key in broken if key.endswith("=begins")}
             restore = from_memory(newest_complete_step(home, 1))
         (ended,) = warm_tensorflow.run(home, 1, "train_callbacks.py", [0], restore, **variables)
-        assert notes(home, ()) == {}  # nothing was left out
+        assert read_notes(home, ()) == {}  # nothing was left out
         facts = {key: rest for key, rest in ended.items() if key.startswith(("csv", "history", "diary", "reports", "stop", "weights"))}
         assert len(facts) == 8
         ends.append((facts, begun | {key for key in ended if key.endswith("=begins")}))

@@ -15,7 +15,7 @@ from tests.accelerators.gpu_jobs import GIVEN_TWO, build_driver, ends_of
 from tests.keepstep.warm import Warm
 from tests.workers.make import ended
 from workers.contract.secrets import Secrets
-from workers.policy.diagnosis.verdict import judge
+from workers.policy.diagnosis.verdict import judge_failure
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +30,7 @@ def driver(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 
 def verdict_on(launcher: Warm) -> tuple[str, str]:
     last_line = next(line for line in launcher.text(0).splitlines() if "GpusMissing: " in line)
-    verdict = judge([ended(0, 1, error=read_error(launcher.home / "error-0.json"))])
+    verdict = judge_failure([ended(0, 1, error=read_error(launcher.home / "error-0.json"))])
     return verdict.cause, last_line
 
 
@@ -98,7 +98,7 @@ except RuntimeError:
 
 
 def test_an_agent_reports_what_ended_its_ranks(tmp_path: Path, driver: dict[str, str]) -> None:
-    verdicts = [judge([end]) for end in ends_of(SCRIPT, tmp_path, 5, Secrets(values={"TOKEN": "hunter2hunter2"}), env=driver)]
+    verdicts = [judge_failure([end]) for end in ends_of(SCRIPT, tmp_path, 5, Secrets(values={"TOKEN": "hunter2hunter2"}), env=driver)]
     assert [verdict.cause for verdict in verdicts] == ["hardware", "exception", "hardware", "hardware", "exit_code"]
     assert "only 1 of 2 GPUs" in verdicts[0].evidence
     assert verdicts[2].excerpt.endswith("ECC error encountered ***")

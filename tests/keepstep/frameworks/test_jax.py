@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, Group
 from tests.keepstep.local_runs import assert_verified
 from tests.keepstep.restored import read_snapshot
-from workers.checkpoint.catalog import stage
-from workers.checkpoint.restore_check import try_share
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.catalog import stage_checkpoint
+from workers.checkpoint.restore_check import try_restoring_share
+from workers.checkpoint.writer import commit_checkpoint, write_share
 
 pytestmark = pytest.mark.slow
 
@@ -35,13 +35,13 @@ def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path
         stack.callback(one.end)
         two.start("train_jax.py", "8")
         straight = two.wait([0, 0])
-        assert not notes(shm, ())
+        assert not read_notes(shm, ())
 
         saved = read_snapshot(shm, 1, [0, 1], 4)
         assert ".params['half']" in saved.shared["state"].keys() - saved.own["parts"]["state"].keys()
         assert [offset for offset, _ in saved.own["parts"]["state"][".params['sharded']"]["data"]["pieces"]] == [[6, 0], [9, 0]]
-        record = commit(str(tmp_path), "job", 1, 0, 4, 2, [write_share(shm, str(tmp_path), 4, 1, 0, 0, 1, [0, 1])], 0.0, 1.0)
-        assert try_share(record.url, shm, 4, [0, 1], 2, threading.Event())
+        record = commit_checkpoint(str(tmp_path), "job", 1, 0, 4, 2, [write_share(shm, str(tmp_path), 4, 1, 0, 0, 1, [0, 1])], 0.0, 1.0)
+        assert try_restoring_share(record.url, shm, 4, [0, 1], 2, threading.Event())
 
         two.start("train_jax.py", "8", restore={"step": 4, "source": "memory"})
         for resumed, expected in zip(two.wait([0, 0]), straight, strict=True):
@@ -49,7 +49,7 @@ def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path
             assert "compiled=0" in resumed.keys() - expected.keys()
         assert_verified(shm, 2)
 
-        assert stage(record.url, shm, "staged", [0], 1) is None
+        assert stage_checkpoint(record.url, shm, "staged", [0], 1) is None
         staged = {"step": 4, "source": "storage", "staged": "staged"}
         one.start("train_jax.py", "5", "rigid", restore=staged)
         assert "2 ranks saved the state of step 4, but this job now has 1" in one.processes[0].communicate()[1]
@@ -89,4 +89,4 @@ def test_ranks_that_train_separate_models_get_a_warning(shm: Path, way: str) -> 
         group.wait([0, 0])
     finally:
         group.end()
-    assert {reason for _, reason, _ in notes(shm, ()).values()} == ({"RanksNotJoined"} if way in ("alone", "local_batch") else set())
+    assert {reason for _, reason, _ in read_notes(shm, ()).values()} == ({"RanksNotJoined"} if way in ("alone", "local_batch") else set())

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from keepstep.data import Batches
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from tests.keepstep.frameworks.exact_resume import final_weights, newest_complete_step, step_lines
 from tests.keepstep.group import alone
 from tests.keepstep.restored import read_snapshot
 from tests.keepstep.warm import Warm
-from workers.checkpoint.catalog import stage
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.catalog import stage_checkpoint
+from workers.checkpoint.writer import commit_checkpoint, write_share
 
 pytestmark = pytest.mark.slow
 
@@ -61,7 +61,7 @@ def test_the_launcher_has_no_threads_that_a_fork_would_lose(launcher: Warm) -> N
 def test_tf_keras_fit_resumes_with_its_metrics_rate_and_loss_scale(train: Train, shm: Path) -> None:
     first, second = assert_exact(train, "tf_keras fit float16", 2)
     assert final_weights(first) == final_weights(second)
-    assert notes(shm, ()) == {}
+    assert read_notes(shm, ()) == {}
     state = read_snapshot(shm, 1, range(2), 12)
     assert "dense/kernel:0" in state.shared["model"]  # so a lost node gets it from any other
     assert "batch_normalization/moving_mean:0" in state.own["parts"]["model"]
@@ -97,8 +97,8 @@ def test_workers_stop_after_the_same_step_and_fewer_may_continue(train: Train, l
     stopped = train("tf_keras fit elastic watched stop:4", KEEPSTEP_SNAPSHOT_EVERY="100")
     assert ([len(step_lines(output)) for output in stopped], newest_complete_step(shm, 2)) == ([6, 6], 6)
     share = write_share(shm, str(tmp_path), 6, 1, launcher.generation, 0, 1, [0, 1])
-    record = commit(str(tmp_path), "job", 1, launcher.generation, 6, 2, [share], 0.0, 1.0)
-    assert stage(record.url, shm, "staged", [0], 1) is None
+    record = commit_checkpoint(str(tmp_path), "job", 1, launcher.generation, 6, 2, [share], 0.0, 1.0)
+    assert stage_checkpoint(record.url, shm, "staged", [0], 1) is None
     train("tf_keras fit", 1, code=1, step=6, staged="staged")
     assert "2 ranks saved the state of step 6, but this job now has 1" in launcher.text(0)
     (alone,) = train("tf_keras fit elastic", 1, step=6, staged="staged")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.frameworks.exposed_communication import STEP_MARK, Event, exposed_share
+from keepstep.frameworks.exposed_communication import STEP_MARK, TraceEvent, exposed_share
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.trial_facts import FACTS_MARK, read_facts
@@ -162,5 +162,5 @@ def test_the_examples_show_all_that_studies_need(
     ],
 )
 def test_exposed_share(operations: list[tuple[str, int, str, int, int]], share: float | None) -> None:
-    steps = [Event("cpu", 0, STEP_MARK, 0, 30), Event("cpu", 0, STEP_MARK, 30, 100)]
-    assert exposed_share([*steps, *(Event(*each) for each in operations)]) == pytest.approx(share)
+    steps = [TraceEvent("cpu", 0, STEP_MARK, 0, 30), TraceEvent("cpu", 0, STEP_MARK, 30, 100)]
+    assert exposed_share([*steps, *(TraceEvent(*each) for each in operations)]) == pytest.approx(share)

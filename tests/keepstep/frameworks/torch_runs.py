@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from keepstep.frameworks.pytorch.adapter import Torch
+from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
@@ -16,4 +16,4 @@ def torch_run(shm: Path, restored: int | None = None) -> Run:
     if restored:
         variables["KEEPSTEP_RESTORE"] = f'{{"step": {restored}, "source": "memory", "staged": null}}'
     environment = read_environment(variables)
-    return Run(environment, Torch(environment.place, launched=False))
+    return Run(environment, TorchAdapter(environment.place, launched=False))

@@ -23,11 +23,11 @@ from torchdata import nodes
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.stateful_dataloader import _StatefulMultiProcessingDataLoaderIter as WorkerIterator
 
-from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.pytorch.adapter import load
+from keepstep.frameworks.plain import PlainAdapter
+from keepstep.frameworks.pytorch.adapter import restore_torch_part
 from keepstep.frameworks.pytorch.loaders.replay import DataPosition
-from keepstep.frameworks.pytorch.state.hyperparameters import TorchSettings
-from keepstep.integrations.trainers.attribute_tracking import FILES, Attributes
+from keepstep.frameworks.pytorch.state.hyperparameters import TorchHyperparameters
+from keepstep.integrations.trainers.attribute_tracking import FILES, AttributeTracker
 from keepstep.run import Run
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import plain_run, resumed_run
@@ -63,7 +63,7 @@ def naming(folder: Path, *names: str) -> dict[str, Any]:
 def test_an_imported_checkpoint_copies_no_file(shm: Path, tmp_path: Path) -> None:
     warned: list[str] = []
     save_part(shm, naming(tmp_path / "private", "key.pt"), tmp_path / "private")
-    started_from(shm, 1).restore(part=Attributes({}, {}, lambda _, path, text: warned.append(path)))
+    started_from(shm, 1).restore(part=AttributeTracker({}, {}, lambda _, path, text: warned.append(path)))
     assert not os.listdir()
     assert warned == [f"{tmp_path}/private/key.pt"]
 
@@ -74,7 +74,7 @@ def test_the_checkpoint_of_another_job_copies_only_files_of_that_job(shm: Path, 
     (origin / "best").mkdir()
     (origin / "best/inner").symlink_to(tmp_path / "private")
     save_part(shm, naming(origin, "kept.pt", "link.pt", "../private/key.pt"), origin)
-    started_from(shm, 1, origin).restore(part=Attributes({}, {}, lambda *_: None))
+    started_from(shm, 1, origin).restore(part=AttributeTracker({}, {}, lambda *_: None))
     assert {path.name for path in Path().glob("[!.]*")} == {"best-1.pt", "kept.pt"}
 
 
@@ -82,7 +82,7 @@ def test_a_checkpoint_cannot_replace_the_code_of_a_job(shm: Path, tmp_path: Path
     (tmp_path / "origin/train.py").touch()
     save_part(shm, naming(tmp_path / "origin", "train.py"), tmp_path / "origin")
     with pytest.raises(StateError, match="as a model file"):
-        started_from(shm, 1, tmp_path / "origin").restore(part=Attributes({}, {}, lambda *_: None))
+        started_from(shm, 1, tmp_path / "origin").restore(part=AttributeTracker({}, {}, lambda *_: None))
 
 
 def test_a_finished_stage_stays_foreign_in_the_snapshots_of_the_job(shm: Path, tmp_path: Path) -> None:
@@ -176,7 +176,12 @@ def read_after_import(shm: Path, user: str, workers: int, extra: Any, context: s
 
     run = started_from(shm, 1)
     position = DataPosition(run)
-    loads = {"trainer": position.load_state_dict, "loop": partial(load, after), "lazy": after.load_state_dict, "eager": load_and_start}
+    loads = {
+        "trainer": position.load_state_dict,
+        "loop": partial(restore_torch_part, after),
+        "lazy": after.load_state_dict,
+        "eager": load_and_start,
+    }
     run.restore(part=SimpleNamespace(state_dict=dict, load_state_dict=loads[user]))
     return int(next(iter(position.batches(after, [after], 0) if user == "trainer" else after)))
 
@@ -252,7 +257,7 @@ def test_a_scheduler_unpickles_no_code_from_imported_settings(shm: Path, monkeyp
         optimizer = torch.optim.SGD([torch.zeros(1)], rate)
         run.restore(optimizer=optimizer, scheduler=PicklingScheduler(optimizer, 1))
 
-    monkeypatch.setattr(Plain, "settings", staticmethod(TorchSettings), raising=False)
+    monkeypatch.setattr(PlainAdapter, "settings", staticmethod(TorchHyperparameters), raising=False)
     author = plain_run(shm)
     restore(author, 0.1)
     author._session.stage.settings.optimizers()["optimizer"]["states"]["scheduler"]["pickle"] = pickle.dumps(Payload())
@@ -287,7 +292,7 @@ def test_a_checkpoint_cannot_choose_where_lightning_writes(shm: Path) -> None:
 
     callback = type("OwnCheckpoint", (ModelCheckpoint,), {"__module__": __name__})(dirpath="models")
     save_part(shm, {"callback": {"CHECKPOINT_NAME_LAST": {"value": "/home/ann/train"}, "FILE_EXTENSION": {"value": ".py"}}}, Path())
-    started_from(shm, 1).restore(part=Attributes({"callback": callback}, {}, lambda *_: None))
+    started_from(shm, 1).restore(part=AttributeTracker({"callback": callback}, {}, lambda *_: None))
     assert callback.format_checkpoint_name({}, callback.CHECKPOINT_NAME_LAST) == os.path.abspath("models/last.ckpt")
 
 
@@ -311,7 +316,7 @@ def test_an_imported_checkpoint_cannot_redirect_a_call_to_a_helper_of_the_script
     save_part(shm, {"callback": {"scores": scores, "monitor": {"value": "touch proof"}}}, Path())
     callback = Uploader()
     warned: list[str] = []
-    started_from(shm, 1).restore(part=Attributes({"callback": callback}, {}, lambda _, path, text: warned.append(path)))
+    started_from(shm, 1).restore(part=AttributeTracker({"callback": callback}, {}, lambda _, path, text: warned.append(path)))
     callback.on_epoch_end()
     assert not os.listdir()
     assert warned == ["callback.scores"]

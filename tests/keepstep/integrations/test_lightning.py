@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from tests.keepstep.disguises import VARIABLE, choose_name
 from tests.keepstep.frameworks.exact_resume import newest_complete_step
 from tests.keepstep.warm import Warm
@@ -80,7 +80,7 @@ def test_kills_before_at_and_after_a_callbacks_switch(job: Job, options: str, ra
     assert results(resumed) == expected
     assert int(resumed[0]["batches="]) <= 15 - after
     assert "Protection:" not in job.log
-    assert not notes(job.shm, ())
+    assert not read_notes(job.shm, ())
 
 
 @exhaustive

@@ -33,7 +33,7 @@ def test_names_count_without_times_and_hosts(before: str, after: str, same: bool
 
 def test_the_arguments_of_a_resume_open_no_new_run() -> None:
     def find_key(*arguments: str, added: str = "[]") -> bytes:
-        program = "from keepstep.integrations.trackers.identity import next_key; print(next_key())"
+        program = "from keepstep.integrations.trackers.identity import next_run_key; print(next_run_key())"
         env = os.environ | {"KEEPSTEP_JOB_ID": "job-a", RESUME_VARIABLE: added}
         return subprocess.check_output([sys.executable, "-c", program, *arguments], env=env)
 

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.status_page import StatusPage
 from keepstep.snapshot.formats.slots import pinned_steps
-from orchestrator.core.experiments.studies.resume import judge
+from orchestrator.core.experiments.studies.resume import judge_traces
 from tests.keepstep.client.traces import trace_of
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
-from workers.checkpoint.catalog import stage
+from workers.checkpoint.catalog import stage_checkpoint
 
 pytestmark = pytest.mark.slow
 both = pytest.mark.parametrize("library", ["lightning", "transformers"])
@@ -44,7 +44,7 @@ class Script:
         return self.launcher.run(self.shm if in_job else None, ranks, f"train_trainers.py {args}", [code] * ranks, restore, **variables)
 
     def warnings(self) -> str:
-        return "\n".join(text for _, reason, text in notes(self.shm, ()).values() if reason != "StageStarted")
+        return "\n".join(text for _, reason, text in read_notes(self.shm, ()).values() if reason != "StageStarted")
 
     def assert_exact(self, args: str, ranks: int, kills: list[int], warning: str = "") -> None:
         straight = self.run(args, ranks)
@@ -220,7 +220,7 @@ def test_another_number_of_ranks_is_refused(script: Script, library: str) -> Non
     script.run(f"{library} kill:3", 2, code=-9)
     url = store_checkpoint(script.shm, script.out / "storage", 3, 2)
     for ranks in (1, 3):
-        problem = stage(url, script.shm, "staged", list(range(ranks)), ranks)
+        problem = stage_checkpoint(url, script.shm, "staged", list(range(ranks)), ranks)
         assert f"written by 2 ranks, but this job has {ranks}" in problem.text
 
 
@@ -245,4 +245,4 @@ def test_a_study_finds_no_difference_in_the_records_of_a_trainer(script: Script,
         variables = {"OUT": str(script.out / name), "KEEPSTEP_JOB_ID": name, "TORCHELASTIC_RUN_ID": "test"}
         (script.out / name).mkdir()
         traces.append(trace_of(script.launcher, script.shm, 1, f"train_trainers.py {library} average", ends, **variables))
-    assert (answer := judge(*traces)).verdict == "exact", answer.message
+    assert (answer := judge_traces(*traces)).verdict == "exact", answer.message

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.local_runs import staged, store_checkpoint
 from tests.keepstep.warm import Warm
@@ -45,7 +45,7 @@ class Job:
         return self.launcher.run(shm, self.ranks, f"train_transformers.py {args}", codes, restore, **usual | variables)[0]
 
     def warnings(self) -> list[str]:
-        return [text for _, reason, text in notes(self.shm, ()).values() if reason != "UntestedVersion"]
+        return [text for _, reason, text in read_notes(self.shm, ()).values() if reason != "UntestedVersion"]
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.frameworks.exact_resume import newest_complete_step
 from tests.keepstep.local_runs import read_verifications
@@ -33,7 +33,7 @@ def train(warm_tensorflow: Warm, shm: Path, tmp_path: Path) -> Train:
 
 
 def warnings(shm: Path) -> list[str]:
-    return sorted(text for _, _, text in notes(shm, ()).values())
+    return sorted(text for _, _, text in read_notes(shm, ()).values())
 
 
 @pytest.mark.parametrize("args", ["keras", *(pytest.param(args, marks=pytest.mark.exhaustive) for args in ("keras mirrored", "tf_keras"))])
@@ -73,7 +73,7 @@ def test_a_torn_backup_and_a_broken_patch_do_no_harm_and_a_stop_ends_the_script(
 def test_a_fit_that_had_no_backup_says_that_it_started_over(train: Train, shm: Path) -> None:
     for expected in (False, True):
         train("keras at_once kill:0")
-        assert any(reason == "StartedOver" for _, reason, _ in notes(shm, ()).values()) == expected
+        assert any(reason == "StartedOver" for _, reason, _ in read_notes(shm, ()).values()) == expected
 
 
 @pytest.mark.exhaustive

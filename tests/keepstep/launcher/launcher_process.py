@@ -19,15 +19,15 @@ from keepstep.protocol.messages import (
     Kill,
     Killed,
     LauncherConfig,
+    LauncherReport,
     M,
     Ready,
-    Report,
     StartRank,
-    decode,
-    encode,
+    decode_message,
+    encode_message,
 )
 from keepstep.protocol.report import ErrorReport
-from keepstep.system.process_tree import os_state
+from keepstep.system.process_tree import read_process_state
 from workers.preparation.runtime import NODE_RUNTIME
 
 CASES = r'''
@@ -111,7 +111,7 @@ class Launched:
         self.link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.link.settimeout(15 if framework == "plain" else 120)
         config = self.shm / "launcher.json"
-        config.write_bytes(encode(LauncherConfig(framework, command, str(self.work), str(self.shm))))
+        config.write_bytes(encode_message(LauncherConfig(framework, command, str(self.work), str(self.shm))))
         arguments = NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), config))
         self.tmp = tempfile.TemporaryDirectory(prefix="keepstep-test-")  # a short path, for sockets
         env = os.environ | {"TMPDIR": self.tmp.name}
@@ -126,7 +126,7 @@ class Launched:
     def hear(self, kind: type[M]) -> M:
         """The next message of that kind; those before it are passed over."""
         while data := self.link.recv(MESSAGE_BYTES):
-            if isinstance(message := decode(data, Report), kind):
+            if isinstance(message := decode_message(data, LauncherReport), kind):
                 return message
         raise EOFError
 
@@ -135,7 +135,7 @@ class Launched:
         number, self.next = self.next, self.next + 1
         log = os.open(self.log(number), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         order = StartRank(number, 5, {"CASE": case, "RANK": str(number)})
-        socket.send_fds(self.link, [encode(order)], [log])
+        socket.send_fds(self.link, [encode_message(order)], [log])
         os.close(log)
         forked = self.hear(Forked)
         assert (forked.rank, forked.generation) == (number, 5)
@@ -182,7 +182,7 @@ class Launched:
 
     def kill(self, generation: int = 5) -> None:
         """Order the end of all ranks and wait for the answer."""
-        self.link.send(encode(Kill(generation)))
+        self.link.send(encode_message(Kill(generation)))
         killed = self.hear(Killed)
         assert (killed.generation, killed.stuck) == (generation, [])
 
@@ -205,10 +205,10 @@ def wait_end(pid: int) -> bool:
 def wait_stop(pid: int) -> bool:
     """False where a process that was sent SIGSTOP still runs after 10 s."""
     deadline = time.monotonic() + 10
-    while os_state(pid) != "T" and time.monotonic() < deadline:
+    while read_process_state(pid) != "T" and time.monotonic() < deadline:
         time.sleep(0.01)
-    return os_state(pid) == "T"
+    return read_process_state(pid) == "T"
 
 
 def lives(pid: int) -> bool:
-    return os_state(pid) not in (None, "Z")
+    return read_process_state(pid) not in (None, "Z")

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Killed, Report, decode, encode
-from keepstep.system.process_tree import os_state
+from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Killed, LauncherReport, decode_message, encode_message
+from keepstep.system.process_tree import read_process_state
 from tests.keepstep.launcher.launcher_process import Launched, lives, wait_end, wait_stop
 from workers.policy.diagnosis.verdict import DRILL_EXIT_CODE
 
@@ -45,7 +45,7 @@ def test_kill_ends_ranks_and_daemons_and_the_launcher_goes_on(launcher: Launched
     assert lives(daemon)
     os.kill(parent, signal.SIGSTOP)
     launcher.kill()
-    assert [os_state(p) for p in (pid, parent, daemon)] == [None, None, None]
+    assert [read_process_state(p) for p in (pid, parent, daemon)] == [None, None, None]
     assert launcher.run("three") == (3, "")
 
 
@@ -62,8 +62,8 @@ def test_what_waits_beside_the_ranks_is_ended_when_it_is_stopped_and_ranks_are_n
 
 def test_every_killed_rank_is_reported_before_the_answer(launcher: Launched) -> None:
     pids = dict(launcher.start("sleep") for _ in range(3))
-    launcher.link.send(encode(Kill(5)))
-    heard = [decode(launcher.link.recv(MESSAGE_BYTES), Report) for _ in range(4)]
+    launcher.link.send(encode_message(Kill(5)))
+    heard = [decode_message(launcher.link.recv(MESSAGE_BYTES), LauncherReport) for _ in range(4)]
     assert {m.rank: (m.pid, m.code) for m in heard[:3]} == {number: (pid, -9) for number, pid in pids.items()}
     assert heard[3] == Killed(5, [])
 
@@ -71,7 +71,7 @@ def test_every_killed_rank_is_reported_before_the_answer(launcher: Launched) -> 
 def test_no_zombies_are_left(launcher: Launched) -> None:
     launcher.run("zombies")
     launcher.kill()
-    assert [pid for pid in launcher.children() if os_state(pid) == "Z"] == []
+    assert [pid for pid in launcher.children() if read_process_state(pid) == "Z"] == []
 
 
 def test_a_reserve_becomes_the_next_rank(launcher: Launched) -> None:

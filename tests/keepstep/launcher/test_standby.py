@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.standby import prefault, wait_for_order
+from keepstep.launcher.standby import prefault_pages, wait_for_order
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
 
@@ -64,14 +64,14 @@ def test_pages_that_a_rank_has_written_cost_the_next_no_fault(memory: mmap.mmap)
     os.read(waits, 1)
 
     def reserve() -> int:
-        prefault(rank)
+        prefault_pages(rank)
         assert memory[0] == ord("x"), "it keeps the launcher's values, not the rank's"
         return touch(memory, 0, PAGES)
 
     try:
         assert in_fork(lambda: touch(memory, 0, PAGES)) >= PAGES
         assert in_fork(reserve) < PAGES / 10
-        assert in_fork(lambda: (prefault(rank), touch(memory, PAGES, PAGES))[1]) >= PAGES, "what the rank did not write stays shared"
+        assert in_fork(lambda: (prefault_pages(rank), touch(memory, PAGES, PAGES))[1]) >= PAGES, "what the rank did not write stays shared"
     finally:
         os.kill(rank, signal.SIGKILL)
         os.waitpid(rank, 0)
@@ -84,7 +84,7 @@ def test_nothing_is_prefaulted_from_a_rank_that_has_ended(memory: mmap.mmap) -> 
     if gone == 0:
         os._exit(0)
     os.waitpid(gone, 0)
-    assert in_fork(lambda: (prefault(gone), touch(memory, 0, PAGES))[1]) >= PAGES
+    assert in_fork(lambda: (prefault_pages(gone), touch(memory, 0, PAGES))[1]) >= PAGES
 
 
 @pytest.mark.parametrize(

@@ -10,26 +10,34 @@ from typing import Any
 
 import pytest
 
-from keepstep.launcher.termination import Process, pids_to_signal
+from keepstep.launcher.termination import ProcessTreeEntry, pids_to_signal
 from tests.workers.local_ranks import ranked
 from workers.contract.messages import RankReport
-from workers.system.processes import group_processes
+from workers.system.processes import list_group_processes
 
 PYTHON, BASH, TEE = b"python\0train.py\0", b"/bin/bash\0-c\0...\0", b"tee\0log\0"
-TREES: dict[str, tuple[list[Process], set[int], list[int]]] = {
+TREES: dict[str, tuple[list[ProcessTreeEntry], set[int], list[int]]] = {
     # processes, pids already signaled, pids to signal; 1 is the root
-    "a program": ([Process(1, 0, PYTHON), Process(2, 1, PYTHON)], set(), [1]),
-    "its helpers are its own affair": ([Process(1, 0, PYTHON), Process(2, 1, b"ffmpeg\0")], {1}, []),
-    "a shell gets the signal first": ([Process(1, 0, BASH), Process(2, 1, PYTHON)], set(), [1]),
-    "a shell that waits for its command": ([Process(1, 0, BASH), Process(2, 1, PYTHON), Process(3, 2, PYTHON)], {1}, [2]),
-    "a shell with a command in the background": ([Process(1, 0, BASH), Process(2, 1, PYTHON, background=True)], {1}, []),
-    "a shell in a shell": ([Process(1, 0, BASH), Process(2, 1, b"-sh\0"), Process(3, 2, PYTHON)], {1, 2}, [3]),
-    "a pipe": (
-        [Process(1, 0, BASH), Process(2, 1, PYTHON, writes=frozenset({"pipe:[7]"})), Process(3, 1, TEE, reads="pipe:[7]")],
+    "a program": ([ProcessTreeEntry(1, 0, PYTHON), ProcessTreeEntry(2, 1, PYTHON)], set(), [1]),
+    "its helpers are its own affair": ([ProcessTreeEntry(1, 0, PYTHON), ProcessTreeEntry(2, 1, b"ffmpeg\0")], {1}, []),
+    "a shell gets the signal first": ([ProcessTreeEntry(1, 0, BASH), ProcessTreeEntry(2, 1, PYTHON)], set(), [1]),
+    "a shell that waits for its command": (
+        [ProcessTreeEntry(1, 0, BASH), ProcessTreeEntry(2, 1, PYTHON), ProcessTreeEntry(3, 2, PYTHON)],
         {1},
         [2],
     ),
-    "the end of a pipe without a writer": ([Process(1, 0, BASH), Process(3, 1, TEE, reads="pipe:[7]")], {1}, [3]),
+    "a shell with a command in the background": ([ProcessTreeEntry(1, 0, BASH), ProcessTreeEntry(2, 1, PYTHON, background=True)], {1}, []),
+    "a shell in a shell": ([ProcessTreeEntry(1, 0, BASH), ProcessTreeEntry(2, 1, b"-sh\0"), ProcessTreeEntry(3, 2, PYTHON)], {1, 2}, [3]),
+    "a pipe": (
+        [
+            ProcessTreeEntry(1, 0, BASH),
+            ProcessTreeEntry(2, 1, PYTHON, writes=frozenset({"pipe:[7]"})),
+            ProcessTreeEntry(3, 1, TEE, reads="pipe:[7]"),
+        ],
+        {1},
+        [2],
+    ),
+    "the end of a pipe without a writer": ([ProcessTreeEntry(1, 0, BASH), ProcessTreeEntry(3, 1, TEE, reads="pipe:[7]")], {1}, [3]),
 }
 
 
@@ -92,7 +100,7 @@ def test_a_script_saves_behind_whatever_runs_it(tmp_path: Path, command: tuple[s
             await one.until(lambda: "up" in one.log(0))
             one.ranks.terminate()
             (report,) = await one.all_ended()
-            return report, one.log(0), [pid for pid in group_processes(one.context.spec.key) if pid not in known(one)]
+            return report, one.log(0), [pid for pid in list_group_processes(one.context.spec.key) if pid not in known(one)]
 
     report, log, left = asyncio.run(run())
     assert "saved after 1 signal" in log
@@ -122,7 +130,7 @@ def test_a_helper_that_does_not_end_is_killed_with_the_grace(tmp_path: Path) -> 
             assert one.ranks.reports()[0].ended_at is None
             assert await one.ranks.stop(0) == []
             (report,) = await one.all_ended()
-            assert len(group_processes(one.context.spec.key)) == 1 + len(known(one)) - 1
+            assert len(list_group_processes(one.context.spec.key)) == 1 + len(known(one)) - 1
             return report
 
     report = asyncio.run(run())

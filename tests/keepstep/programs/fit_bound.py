@@ -12,7 +12,7 @@ import keepstep
 from keepstep.keras import KeepStep
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
-from workers.agent.ranks.rank_reports import Window
+from workers.agent.ranks.rank_reports import StepTimeWindow
 
 run = keepstep.start()
 shm = Path(os.environ["KEEPSTEP_SHM"])
@@ -42,7 +42,7 @@ with run.strategy.scope():
 run._session.stage.attach("slow", lambda: pause("checkpoint"))
 model.fit(dataset(7, "data"), callbacks=[KeepStep(run)], verbose=0)
 for bound in ("compute", "checkpoint", "data"):
-    window = Window(start=board.read().times)
+    window = StepTimeWindow(start=board.read().times)
     validation = dataset(1, "compute", 1) if bound == "compute" else None
     model.fit(dataset(22, "data"), validation_data=validation, callbacks=[KeepStep(run)], verbose=0)
     print(f"bound={bound}", json.dumps(vars(window.moved(board.read().times).recent)))

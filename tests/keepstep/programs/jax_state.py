@@ -13,11 +13,11 @@ import pytest
 from flax.core import FrozenDict
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from keepstep.frameworks.jax.adapter import Jax
-from keepstep.frameworks.jax.compilation_cache import FileCache
-from keepstep.frameworks.jax.distributed import gpus_of, install_hooks, join
-from keepstep.state.rank_local import OwnState
-from keepstep.state.tree import StateError, flatten, unflatten
+from keepstep.frameworks.jax.adapter import JaxAdapter
+from keepstep.frameworks.jax.compilation_cache import CompilationCache
+from keepstep.frameworks.jax.distributed import choose_rank_gpus, install_hooks, join_ranks
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.tree import StateError, flatten_tree, unflatten_tree
 
 jax.config.update("jax_num_cpu_devices", 4)
 EXPLICIT = jax.make_mesh((2, 2), ("a", "b"))
@@ -26,10 +26,10 @@ SQUARE = np.arange(16, dtype=np.float32).reshape(4, 4)
 
 
 def restored(state, like):
-    shared, own = Jax().capture({"state": state})
-    skeleton, leaves = flatten((shared, own.tree()))
-    shared, own = unflatten(skeleton, [leaf.copy() for _, leaf in leaves])
-    return Jax().apply({"state": like}, shared, OwnState.from_tree(own))["state"]
+    shared, own = JaxAdapter().capture({"state": state})
+    skeleton, leaves = flatten_tree((shared, own.tree()))
+    shared, own = unflatten_tree(skeleton, [leaf.copy() for _, leaf in leaves])
+    return JaxAdapter().apply({"state": like}, shared, RankLocalState.from_tree(own))["state"]
 
 
 def placed(value, mesh, *spec):
@@ -90,29 +90,29 @@ def test_buffers_may_grow():
     def build():
         return {"state": {"w": jnp.ones(2), "recent": deque(maxlen=2)}, "empty": [], "filled": [np.ones(1)], "ring": deque()}
 
-    adapter, parts = Jax(), build()
+    adapter, parts = JaxAdapter(), build()
     adapter.begin(parts)
     before = adapter.structure(parts)
     for buffer in (parts["state"]["recent"], parts["empty"], parts["filled"], parts["ring"]):
         buffer.extend((jnp.array(n / 2), np.arange(2), n) for n in range(3))
     assert adapter.structure(parts).items() <= before.items()
     shared, own = adapter.capture(parts)
-    shared, own = unflatten((flat := flatten((shared, own.tree())))[0], [leaf for _, leaf in flat[1]])
-    found = Jax().apply(build(), shared, OwnState.from_tree(own))
+    shared, own = unflatten_tree((flat := flatten_tree((shared, own.tree())))[0], [leaf for _, leaf in flat[1]])
+    found = JaxAdapter().apply(build(), shared, RankLocalState.from_tree(own))
     assert repr(jax.tree.leaves(found)) == repr(jax.tree.leaves(parts))
 
 
 @pytest.mark.parametrize("value", [FrozenDict(w=jnp.ones(2)), placed(SQUARE, REVERSED), placed(SQUARE, REVERSED, "a")])
 def test_a_part_that_gains_a_class_or_a_mesh_is_saved_by_its_leaves(value):
-    adapter, parts = Jax(), {"best": {"state": value}, "all": [value]}
+    adapter, parts = JaxAdapter(), {"best": {"state": value}, "all": [value]}
     adapter.begin({"best": {"state": None}, "all": []})
-    (shared, own), (expected, expected_own) = adapter.capture(parts), Jax().capture(parts)
-    assert flatten((shared, own.parts))[0] == flatten((expected, expected_own.parts))[0]
-    assert adapter.structure(parts) == Jax().structure(parts)
+    (shared, own), (expected, expected_own) = adapter.capture(parts), JaxAdapter().capture(parts)
+    assert flatten_tree((shared, own.parts))[0] == flatten_tree((expected, expected_own.parts))[0]
+    assert adapter.structure(parts) == JaxAdapter().structure(parts)
 
 
 def test_it_notices_the_donation_of_a_late_array():
-    adapter, array = Jax(), jnp.ones(2)
+    adapter, array = JaxAdapter(), jnp.ones(2)
     adapter.begin({"state": {"params": None}})
     adapter.wait_for_step({"state": {"params": array}}, ["state"])
     array.delete()
@@ -120,7 +120,7 @@ def test_it_notices_the_donation_of_a_late_array():
 
 
 def test_a_step_does_not_walk_a_long_growing_list():
-    adapter, history = Jax(), [np.ones(2)]
+    adapter, history = JaxAdapter(), [np.ones(2)]
     adapter.begin({"history": history})
     adapter.wait_for_step({"history": history}, ())
     select = adapter.choose_samples("history", history)
@@ -131,13 +131,13 @@ def test_a_step_does_not_walk_a_long_growing_list():
 
 
 def test_it_notices_a_forgotten_state_and_a_step_that_has_begun():
-    adapter, parts = Jax(), {"state": {"w": jnp.ones(2)}, "frozen": jnp.ones(2)}
+    adapter, parts = JaxAdapter(), {"state": {"w": jnp.ones(2)}, "frozen": jnp.ones(2)}
     adapter.begin(parts)
     assert "run.step(state=state, frozen=frozen)" in adapter.wait_for_step(parts, parts)[1]
-    adapter = Jax()
+    adapter = JaxAdapter()
     adapter.begin(parts | {"key": ARRAYS["old key"]})
     assert "run.step(key=key)" in adapter.wait_for_step(parts | {"key": ARRAYS["old key"], "state": jnp.ones(2)}, parts)[1]
-    adapter = Jax()
+    adapter = JaxAdapter()
     adapter.begin(parts)
     parts["state"]["w"] += 1
     assert (adapter.wait_for_step(parts, ["frozen"]), adapter.changed_since_step()) == (None, False)
@@ -146,7 +146,7 @@ def test_it_notices_a_forgotten_state_and_a_step_that_has_begun():
 
 
 def test_the_cache_is_bounded_and_shows_no_partial_entry():
-    cache, limits = FileCache(Path("cache"), max_bytes=100), resource.getrlimit(resource.RLIMIT_FSIZE)
+    cache, limits = CompilationCache(Path("cache"), max_bytes=100), resource.getrlimit(resource.RLIMIT_FSIZE)
     cache.put("a", b"old")
     resource.setrlimit(resource.RLIMIT_FSIZE, (5, limits[1]))
     try:
@@ -154,13 +154,13 @@ def test_the_cache_is_bounded_and_shows_no_partial_entry():
             cache.put("a", b"ends after five bytes")
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    FileCache(Path("cache"), max_bytes=100).put("b", bytes(90))
-    FileCache(Path("cache"), max_bytes=100, writers=2).put("b", bytes(45))
+    CompilationCache(Path("cache"), max_bytes=100).put("b", bytes(90))
+    CompilationCache(Path("cache"), max_bytes=100, writers=2).put("b", bytes(45))
     assert (cache.get("a"), os.listdir("cache")) == (b"old", ["a"])
 
 
 def test_the_cache_ignores_damaged_entries(tmp_path):
-    cache = FileCache(tmp_path)
+    cache = CompilationCache(tmp_path)
     cache.put("a", b"code")
     whole = (tmp_path / "a").read_bytes()
     for damaged in (b"", whole[:-1], whole.replace(b"code", b"mode")):
@@ -172,16 +172,16 @@ def test_the_cache_ignores_damaged_entries(tmp_path):
     ("visible", "shares"), [("4,5", [None]), ("4,5", [[0], [1]]), ("0,1,6,7", [[0, 1], [2, 3]]), ("3", [[0], [0]]), ("", [[0], [1]])]
 )
 def test_ranks_divide_the_gpus(visible, shares):
-    assert [gpus_of(rank, len(shares), visible) for rank in range(len(shares))] == shares
+    assert [choose_rank_gpus(rank, len(shares), visible) for rank in range(len(shares))] == shares
 
 
 def test_patches_that_do_not_fit_are_named_and_jax_still_computes(monkeypatch, capsys):
     with monkeypatch.context() as broken:
         broken.setenv("KEEPSTEP_CACHE_DIR", "cache")
         broken.delattr("jax._src.compiler._cache_write")
-        join()
+        join_ranks()
         broken.delattr("jax.profiler.start_trace")
-        with pytest.raises(RuntimeError, match="is off"), Jax().trace(Path("trace"), print):
+        with pytest.raises(RuntimeError, match="is off"), JaxAdapter().trace(Path("trace"), print):
             pass
         broken.delattr("jax._src.xla_bridge.backends")
         broken.delattr("jax._src.distributed.global_state")

@@ -14,11 +14,11 @@ import tensorflow as tf
 import keepstep.keras
 import keepstep.run
 from keepstep.data import Batches
-from keepstep.frameworks.tensorflow.adapter import TensorFlow
+from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter
 from keepstep.frameworks.tensorflow.legacy_keras import PACKAGES
 from keepstep.integrations.keras import fit_input
 from keepstep.integrations.keras.fit_input import FitInput
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 
@@ -85,7 +85,7 @@ def train(kind, step=0, fails_after=None, package=keras, seed=1, is_automatic=Fa
     StatusPage.create(Path("board-0"), 0, 0)
     restore = json.dumps({"step": step, "source": "memory"} if step else None)
     environment = read_environment({"KEEPSTEP_SHM": str(Path.cwd()), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore})
-    adapter = TensorFlow("none", None)
+    adapter = TensorFlowAdapter("none", None)
     adapter.strategy = tf.distribute.MirroredStrategy(["CPU:0", "CPU:1"]) if is_mirrored else tf.distribute.get_strategy()
     run = keepstep.run._started = keepstep.run.Run(environment, adapter)
     with adapter.strategy.scope():
@@ -108,7 +108,7 @@ def train(kind, step=0, fails_after=None, package=keras, seed=1, is_automatic=Fa
 
 
 def warnings():
-    return " ".join(text for _, _, text in notes(Path.cwd(), ()).values())
+    return " ".join(text for _, _, text in read_notes(Path.cwd(), ()).values())
 
 
 def assert_exact(kind, failures, **options):

@@ -13,16 +13,16 @@ import tensorflow as tf
 import tf_keras
 
 from keepstep.data import Batches
-from keepstep.frameworks.tensorflow.adapter import TensorFlow
-from keepstep.frameworks.tensorflow.keras_variables import spread
-from keepstep.integrations.trainers.attribute_tracking import Attributes
+from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter
+from keepstep.frameworks.tensorflow.keras_variables import pair_with_replicas
+from keepstep.integrations.trainers.attribute_tracking import AttributeTracker
 from keepstep.keras import KeepStep
 from keepstep.patches.tensorflow import PROFILER
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.formats.slots import list_snapshots
 from keepstep.state.tree import StateError
 
 GUIDE = Path(__file__).parents[3] / "docs" / "tutorial/tensorflow.md"
@@ -44,16 +44,16 @@ def start(package, step=0, every="1"):
     environment = read_environment({"KEEPSTEP_SHM": str(Path.cwd()), "KEEPSTEP_SNAPSHOT_EVERY": every, "KEEPSTEP_RESTORE": restore})
     model = package.Sequential([package.Input((2,)), package.layers.Dense(3), package.layers.Dense(2)])
     model.compile("sgd", "mse")
-    return Run(environment, TensorFlow("none", None)), model, Batches((X, X), 4)
+    return Run(environment, TensorFlowAdapter("none", None)), model, Batches((X, X), 4)
 
 
 def warnings():
-    return " ".join(text for _, _, text in notes(Path.cwd(), ()).values())
+    return " ".join(text for _, _, text in read_notes(Path.cwd(), ()).values())
 
 
 def test_a_checkpoint_cannot_choose_where_a_callback_writes() -> None:
     callback, warned = keras.callbacks.ModelCheckpoint("best.keras"), []
-    attributes = Attributes({"saver": callback}, {}, lambda _, path, text: warned.append(path))
+    attributes = AttributeTracker({"saver": callback}, {}, lambda _, path, text: warned.append(path))
     attributes.load_state_dict({"saver": {"filepath": {"value": "/elsewhere.keras"}, "best": {"value": 0.5}}})
     assert (callback.filepath, callback.best, warned) == ("best.keras", 0.5, ["saver.filepath"])
 
@@ -73,7 +73,7 @@ def test_a_module_saves_the_keras_objects_in_it(monkeypatch):
         run.step()
     module.optimizer = keras.optimizers.Adam()
     with pytest.raises(StateError, match=r"Call module\.optimizer\.build"):
-        TensorFlow("none", None).begin({"module": module})
+        TensorFlowAdapter("none", None).begin({"module": module})
 
 
 @both
@@ -87,7 +87,7 @@ def test_an_optimizer_that_trains_unsaved_is_named(package):
             optimizer.apply_gradients([(tf.ones_like(variable), variable) for variable in model.trainable_variables])
         run.step()
     assert re.findall(r"It is (\S+)\.", warnings()) == ["model.d_optimizer"]
-    assert len(notes(Path.cwd(), ())) == 1
+    assert len(read_notes(Path.cwd(), ())) == 1
 
 
 @both
@@ -153,7 +153,7 @@ def test_each_model_of_a_cross_validation_is_a_stage():
 @pytest.mark.parametrize(("aggregation", "expected"), [("SUM", [3, 0, 0]), ("MEAN", [1, 2, 1])])
 def test_partial_sums_keep_their_total_on_more_devices(aggregation, expected):
     variable = tf.Variable(0.0, synchronization=tf.VariableSynchronization.ON_READ, aggregation=tf.VariableAggregation[aggregation])
-    assert [value for _, value in spread(variable, "abc", [np.array(1.0), np.array(2.0)])] == expected
+    assert [value for _, value in pair_with_replicas(variable, "abc", [np.array(1.0), np.array(2.0)])] == expected
 
 
 @pytest.mark.parametrize(("half", "kept"), [(False, 3), (True, 2)])
@@ -166,12 +166,12 @@ def test_a_step_that_never_ended_is_not_kept(half, kept):
     if half:
         model.train_on_batch(X, X)
     run._session.finish()
-    assert max(h.step for h in holdings(Path.cwd(), [0], verify=True)) == kept
+    assert max(h.step for h in list_snapshots(Path.cwd(), [0], verify=True)) == kept
 
 
 def test_without_its_patch_a_profile_is_refused_and_leaves_the_profiler_free(monkeypatch):
     monkeypatch.setattr(PROFILER, "has_failed", True)
-    with pytest.raises(RuntimeError, match=r"tensorflow\.profiler is off"), TensorFlow("none", None).trace(Path("trace"), print):
+    with pytest.raises(RuntimeError, match=r"tensorflow\.profiler is off"), TensorFlowAdapter("none", None).trace(Path("trace"), print):
         pass
     tf.profiler.experimental.start("own")
     tf.profiler.experimental.stop(save=False)

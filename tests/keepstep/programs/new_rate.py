@@ -9,8 +9,8 @@ from pathlib import Path
 
 import numpy as np
 
-from keepstep.frameworks.registry import adapter_of
-from keepstep.protocol.notes import notes
+from keepstep.frameworks.registry import load_adapter_class
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
@@ -22,7 +22,7 @@ def start(step):
     StatusPage.create(shm / "board-0", 0, 0)
     restore = json.dumps({"step": step, "source": "memory"} if step else None)
     environment = read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore})
-    return Run(environment, adapter_of("jax" if library == "optax" else "tensorflow", None).join(environment))
+    return Run(environment, load_adapter_class("jax" if library == "optax" else "tensorflow", None).join(environment))
 
 
 def with_keras(run, rate, steps):
@@ -53,4 +53,4 @@ def with_optax(run, rate, steps):
 
 train = with_optax if library == "optax" else with_keras
 print("rates=", float(train(start(0), 0.5, 3)), float(train(start(3), 0.125, 4)), float(train(start(4), 0.125, 5)))
-print("events=", *(text for _, _, text in notes(shm, ()).values()))
+print("events=", *(text for _, _, text in read_notes(shm, ()).values()))

@@ -7,9 +7,9 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.distribute import values
 
-from keepstep.frameworks.tensorflow.adapter import TensorFlow, _variables
+from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter, _variables
 
-framework = TensorFlow("mirrored", 2)
+framework = TensorFlowAdapter("mirrored", 2)
 with framework.strategy.scope():
     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(3), keras.layers.BatchNormalization(), keras.layers.Dense(1)])
     model.compile(optimizer="adam", loss="mse")

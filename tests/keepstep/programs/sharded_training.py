@@ -88,7 +88,7 @@ def step_and_fail(run, step=keepstep.run.Run.step, **values):
     if "background" in options and run._session.snapshots.writer and not run._session.stage.window.steps:
         assert run._session.snapshots.background.flight, run._session.snapshots.background.problem
     if f"kill:{run.job_steps}" in options:
-        run._session.snapshots.land()
+        run._session.snapshots.wait_for_copy()
         torch.distributed.barrier()
         os.kill(os.getpid(), signal.SIGKILL)
     if f"term:{run.job_steps}" in options:

@@ -19,14 +19,14 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import keepstep
-from keepstep.snapshot.formats.slots import headers, open_slot
-from keepstep.snapshot.writing.draft import Draft
-from keepstep.state.arrays import local
+from keepstep.snapshot.formats.slots import iter_headers, open_slot
+from keepstep.snapshot.writing.draft import SnapshotDraft
+from keepstep.state.arrays import local_shard
 
 STEPS, HOLD_S = 6, 0.05
 how, change, change_at = sys.argv[1], sys.argv[2], int(sys.argv[3])
 run, shm = keepstep.start(), Path(os.environ["KEEPSTEP_SHM"])
-go, fill, copied = threading.Event(), Draft.fill, {}
+go, fill, copied = threading.Event(), SnapshotDraft.fill, {}
 
 
 def held_fill(draft, arrays):
@@ -47,7 +47,7 @@ class Descent(torch.optim.Optimizer):
             param.sub_(param.grad, alpha=0.01)
 
 
-Draft.fill, reached, filled = held_fill, threading.Event(), threading.Event()
+SnapshotDraft.fill, reached, filled = held_fill, threading.Event(), threading.Event()
 torch.manual_seed(0)
 layers = nn.Sequential(nn.Linear(200, 200), nn.BatchNorm1d(200), nn.Dropout(), nn.Linear(200, 3)).to(run.device)
 model = fully_shard(layers) if how == "fully_shard" else nn.parallel.DistributedDataParallel(layers) if how in ("ddp", "zero") else layers
@@ -65,9 +65,9 @@ if change == "old_numpy":
 elif change == "from_numpy":
     weight.data = torch.from_numpy(alias := weight.detach().numpy().copy())
 elif change in ("old_data", "free") or run.device.type != "cpu":
-    alias = local(weight).data
+    alias = local_shard(weight).data
 else:  # only the address, as a kernel has it
-    memory = (ctypes.c_char * local(weight).nbytes).from_address(local(weight).data_ptr())
+    memory = (ctypes.c_char * local_shard(weight).nbytes).from_address(local_shard(weight).data_ptr())
     alias = torch.frombuffer(memory, dtype=weight.dtype).view(-1, 200)
 update = (lambda: Descent.step(optimizer)) if how == "by_hand" else optimizer.step  # that class has no hooks before its first instance
 if how in ("compiled", "one_graph"):
@@ -150,7 +150,7 @@ UNANNOUNCED = {  # element (3, 5) is in no sample
 CHANGES = UNANNOUNCED | {
     "nothing": lambda: None,
     "data": lambda: weight.data[3, 5].add_(1),
-    "moment_data": lambda: local(optimizer.state[weight]["exp_avg"]).data[3, 5].add_(1),
+    "moment_data": lambda: local_shard(optimizer.state[weight]["exp_avg"]).data[3, 5].add_(1),
     "to_local": lambda: layers.state_dict()["0.weight"].to_local()[3, 5].add_(1),
     "numpy": lambda: weight.detach().numpy()[3, 5:6].fill(1),
     "dlpack": lambda: torch.from_numpy(np.from_dlpack(weight.detach()))[3, 5].add_(1),
@@ -168,11 +168,11 @@ CHANGES = UNANNOUNCED | {
 
 
 def contents(tensors):
-    return {bytes(local(tensor).detach().to("cpu", copy=True).reshape(-1).view(torch.uint8).numpy()) for tensor in tensors}
+    return {bytes(local_shard(tensor).detach().to("cpu", copy=True).reshape(-1).view(torch.uint8).numpy()) for tensor in tensors}
 
 
 def check():
-    for _, _, _, header in headers(shm, [run.rank]):
+    for _, _, _, header in iter_headers(shm, [run.rank]):
         if header.complete and header.step in states:
             with open_slot(shm, run.rank, header.step) as slot:
                 saved = {
@@ -190,7 +190,7 @@ while run.steps < STEPS and not (change == "term" and run.steps > change_at and 
     loss = train()
     moments = [value for entry in getattr(optimizer, "optim", optimizer).state.values() for value in entry.values()]
     states[run.steps + 1] = contents([*layers.state_dict().values(), *moments])
-    run._session.snapshots.land()
+    run._session.snapshots.wait_for_copy()
     check()
     if change == "nothing" and how != "zero":  # gloo's thread may still hold what ZeRO has broadcast
         assert not run._session.framework.steady(run._session.stage.parts).aliased
@@ -208,4 +208,4 @@ check()
 assert vars(torch.Tensor).get("data", torch.Tensor.data) is torch.Tensor.data
 print("kept=", *sorted(kept))
 print("threads=", *(step for step, where in copied.items() if where == "thread"))
-print("weights=", hash(tuple(local(weight).flatten().tolist())))
+print("weights=", hash(tuple(local_shard(weight).flatten().tolist())))

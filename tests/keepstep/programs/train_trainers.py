@@ -45,7 +45,7 @@ def step_and_fail(run, step=keepstep.run.Run.step, **values):
     if "background" in options:
         assert run._session.snapshots.background.flight
         if f"kill:{run.job_steps}" in options:
-            run._session.snapshots.land()
+            run._session.snapshots.wait_for_copy()
     print(f"\nstep={run.job_steps} {float(values['loss'])} {' '.join(values)}", flush=True)
     if f"kill:{run.job_steps}" in options:
         torch.distributed.barrier()

@@ -11,33 +11,33 @@ from pathlib import Path
 import pytest
 
 from keepstep.launcher.launcher import launcher_arguments
-from keepstep.protocol import VERSION, mismatch_text
-from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Order, Ready, Report, StartRank, decode, encode
-from keepstep.protocol.peer_address import InboxAddress
-from keepstep.protocol.rank_config import RankConfig, RankPosition, RestoreFrom, TrialConfig, read_environment
+from keepstep.protocol import VERSION, describe_version_mismatch
+from keepstep.protocol.messages import MESSAGE_BYTES, Kill, LauncherOrder, LauncherReport, Ready, StartRank, decode_message, encode_message
+from keepstep.protocol.peer_address import PeerAddress
+from keepstep.protocol.rank_config import RankConfig, RankPosition, RestoreConfig, TrialConfig, read_environment
 from tests.workers.local_ranks import Ranked
 from workers.preparation.runtime import NODE_RUNTIME
-from workers.system.processes import sweep
+from workers.system.processes import clean_up_group
 
 
 def test_a_message_survives_the_trip_and_hides_its_secrets() -> None:
     order = StartRank(1, 2, {"KEY": "hunter2 \udcff"}, ["KEY"])
-    assert decode(encode(order), Order) == order
+    assert decode_message(encode_message(order), LauncherOrder) == order
     assert "hunter2" not in repr(order)
 
 
 def test_every_field_of_a_rank_config_survives_the_trip() -> None:
     config = RankConfig(
-        RankPosition(3, 4, 1, 2, 7), "tensorflow", "mirrored", 2, Path("/shm"), 100, 5, RestoreFrom(40, "storage", "staged-40", 8),
-        "secret", TrialConfig(9, 1, fp32=True), InboxAddress("10.0.0.1", 5, "token"), 6, role="ps", unprotected=True,
+        RankPosition(3, 4, 1, 2, 7), "tensorflow", "mirrored", 2, Path("/shm"), 100, 5, RestoreConfig(40, "storage", "staged-40", 8),
+        "secret", TrialConfig(9, 1, fp32=True), PeerAddress("10.0.0.1", 5, "token"), 6, role="ps", unprotected=True,
     )  # fmt: skip
     read = read_environment(config.variables())
     assert replace(read, trial=replace(read.trial, pauses=tuple(read.trial.pauses))) == config  # JSON has no tuples
 
 
 def test_a_message_of_another_kind_is_refused() -> None:
-    with pytest.raises(ValueError, match="expected the message Report, but got Kill"):
-        decode(encode(Kill(1)), Report)
+    with pytest.raises(ValueError, match="expected the message LauncherReport, but got Kill"):
+        decode_message(encode_message(Kill(1)), LauncherReport)
 
 
 def test_a_launcher_refuses_the_config_of_another_version(tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ def test_a_launcher_refuses_the_config_of_another_version(tmp_path: Path) -> Non
             subprocess.call(NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), tmp_path / "config")), pass_fds=[theirs.fileno()])
             == 1
         )
-        assert decode(ours.recv(MESSAGE_BYTES), Ready).problem == mismatch_text(agent=VERSION + 1, job=VERSION)
+        assert decode_message(ours.recv(MESSAGE_BYTES), Ready).problem == describe_version_mismatch(agent=VERSION + 1, job=VERSION)
 
 
 def test_a_launcher_of_another_version_fails_the_start(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ def test_a_launcher_of_another_version_fails_the_start(tmp_path: Path) -> None:
             return node.launcher.problem
         finally:
             node.close()
-            sweep(node.context.spec.key)
+            clean_up_group(node.context.spec.key)
 
     assert asyncio.run(start()) == (
         f"KeepStep on the node speaks protocol version {VERSION}, but KeepStep in the job's Python speaks version 999, "

@@ -8,12 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from keepstep.patches.patch import Patch
+from keepstep.patches.patch import LibraryPatch
 from keepstep.protocol.node_files import read_rank_file
 from keepstep.protocol.sanitizing import cut_text, parse_json
 from keepstep.rank.reporting.crashes import is_crash
 
-PATCH = Patch("library.test", "test", {"library": "missing"}, optional=True)
+PATCH = LibraryPatch("library.test", "test", {"library": "missing"}, optional=True)
 
 
 def wrapped(function: Callable[..., object]) -> Callable[..., object]:

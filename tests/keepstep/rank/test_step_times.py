@@ -6,15 +6,15 @@ import math
 import threading
 from pathlib import Path
 
-from keepstep.common.stopwatch import COMMUNICATION, DATA_WAIT, Stopwatch
+from keepstep.common.stopwatch import COMMUNICATION, DATA_WAIT, StepStopwatch
 from keepstep.protocol.report import RankPhase, StepTimes
 from keepstep.protocol.status_page import StatusPage
-from workers.agent.ranks.rank_reports import WINDOW_S, Window
+from workers.agent.ranks.rank_reports import WINDOW_S, StepTimeWindow
 
 
 def test_each_second_counts_once() -> None:
     passed: list[float] = []
-    watch = Stopwatch(lambda: sum(passed))
+    watch = StepStopwatch(lambda: sum(passed))
     load = watch.timed(DATA_WAIT, watch.timed(DATA_WAIT, passed.append))
     load(100)
     assert watch.finish_step() == [0, 0, math.nan, math.nan, 0, 0, 0]
@@ -47,7 +47,7 @@ def test_readers_see_only_valid_times_of_finished_steps(tmp_path: Path) -> None:
 
 def test_the_window_forgets_a_healthy_month() -> None:
     month = 30 * 86400
-    window = Window().moved(StepTimes(month, month, 0.0))
+    window = StepTimeWindow().moved(StepTimes(month, month, 0.0))
     for second in range(1, 1000):
         window = window.moved(StepTimes(month + second, month + second, second / 2))
         assert window.recent is not None
@@ -57,7 +57,7 @@ def test_the_window_forgets_a_healthy_month() -> None:
 
 
 def test_the_window_keeps_enough_slow_steps() -> None:
-    window = Window()
+    window = StepTimeWindow()
     for step in range(20, 100):
         window = window.moved(StepTimes(step, step * 600))
         assert window.recent is not None
@@ -66,5 +66,5 @@ def test_the_window_keeps_enough_slow_steps() -> None:
 
 def test_times_from_before_a_restart_last_until_there_are_enough_new_ones() -> None:
     before, after = StepTimes(50, 5), StepTimes(20, 9)
-    window = Window(before).moved(None).moved(StepTimes(19, 8))
+    window = StepTimeWindow(before).moved(None).moved(StepTimes(19, 8))
     assert (window.recent, window.moved(after).recent) == (before, after)

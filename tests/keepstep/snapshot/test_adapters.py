@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import keepstep
-from keepstep.snapshot.formats.slots import unpin
+from keepstep.snapshot.formats.slots import unpin_snapshots
 from tests.keepstep.local_runs import staged, store_checkpoint
 from tests.keepstep.warm import Warm
 
@@ -26,7 +26,7 @@ def test_only_what_changes_is_written(warm: Warm, shm: Path, tmp_path: Path, way
 
     train(shm, 3)
     url, first = store_checkpoint(shm, tmp_path, 3, ranks), stored()
-    unpin(shm, range(ranks), 3)
+    unpin_snapshots(shm, range(ranks), 3)
     straight = train(shm, 5, {"step": 3, "source": "memory", "staged": None})
     changes = int(straight[0]["changes="]) * (ranks if way == "fsdp" else 1)
     assert changes < sum(int(rank["written="]) for rank in straight) < 1.5 * changes

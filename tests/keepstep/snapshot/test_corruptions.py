@@ -24,21 +24,21 @@ import pytest
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.report import Source
 from keepstep.snapshot.formats.checkpoint_format import FOLDER, folder_name
-from keepstep.snapshot.formats.slots import read_header, slot_path, unpin
-from keepstep.snapshot.reading.reader import Restored
+from keepstep.snapshot.formats.slots import read_header, slot_path, unpin_snapshots
+from keepstep.snapshot.reading.reader import RestoredState
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.peer_nodes import Node, connected, fetch, send_own
 from tests.keepstep.restored import read_snapshot, read_staged
 from tests.workers.make import NOW, group, look, spec
 from workers.checkpoint import pinned_snapshots
-from workers.checkpoint.catalog import stage
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.catalog import stage_checkpoint
+from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.contract.agent_messages import CheckpointProblem, RestoreOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Outcome
 from workers.coordinator.checkpoint_listing import read_catalog
-from workers.policy.model.actions import Launch, ReadCatalog, StageCheckpoint
-from workers.policy.model.group import Decision, Group, Stage
+from workers.policy.model.actions import LaunchGeneration, ReadCatalog, StageCheckpoint
+from workers.policy.model.group import CoordinatorState, Group, GroupDecision
 from workers.policy.restart import decide_group
 
 NODES, PER_NODE = 2, 2
@@ -75,9 +75,9 @@ class Site:
         for step in (10, 20, 30):
             self._write(writers, step, pin=True)
             shares = [write_share(shm, str(self.storage), step, 1, 3, n, NODES, ranks_of(n)) for n, shm in enumerate(self.shm)]
-            commit(str(self.storage), "job-x", 1, 3, step, WORLD, shares, 1.0, 2.0)
+            commit_checkpoint(str(self.storage), "job-x", 1, 3, step, WORLD, shares, 1.0, 2.0)
             for shm in self.shm:
-                unpin(shm, range(WORLD), step)
+                unpin_snapshots(shm, range(WORLD), step)
         for step in (38, 39, 40):
             self._write(writers, step, pin=False)
         with connected(self.home, NODES) as nodes:
@@ -201,21 +201,23 @@ class Driver:
     def __init__(self, site: Site, nodes: list[Node]) -> None:
         self.site, self.nodes = site, nodes
         self.spec: GroupSpec = spec(NODES, processes_per_node=PER_NODE, storage_url=str(site.storage))
-        self.group: Group = group(Stage.LOCATING, given=self.spec).with_generation(number=3)
+        self.group: Group = group(CoordinatorState.LOCATING, given=self.spec).with_generation(number=3)
         self.staged: dict[int, dict[str, CheckpointProblem | None]] = {n: {} for n in range(NODES)}
         self.seen: dict[str, Any] = {}
 
     def statuses(self) -> list[Any]:
         return [node.status(staged=dict(self.staged[node.index])) for node in self.nodes]
 
-    async def run(self) -> Decision:
+    async def run(self) -> GroupDecision:
         for turn in range(60):
             decision = decide_group(self.group, look(*self.statuses(), **self.seen), NOW + turn * 0.01)
             self.group = decision.group
             if self.group.fetching and await fetch(self.nodes, self.group):
-                self.group = replace(self.group.go(Stage.LOCATING, NOW), unfetched=(*self.group.unfetched, self.group.restore.step))
+                self.group = replace(
+                    self.group.go(CoordinatorState.LOCATING, NOW), unfetched=(*self.group.unfetched, self.group.restore.step)
+                )
                 continue
-            if self.group.result.outcome is not None or any(isinstance(a, Launch) for a in decision.actions):
+            if self.group.result.outcome is not None or any(isinstance(a, LaunchGeneration) for a in decision.actions):
                 return decision
             for action in decision.actions:
                 await self._do(action)
@@ -228,11 +230,11 @@ class Driver:
                 self.seen |= {"catalog": found, "past_generation": past}
             case StageCheckpoint(url):
                 for n, shm in enumerate(self.site.shm):
-                    self.staged[n].setdefault(url, stage(url, shm, "staged", ranks_of(n), WORLD))
+                    self.staged[n].setdefault(url, stage_checkpoint(url, shm, "staged", ranks_of(n), WORLD))
             case _:
                 raise AssertionError(f"not expected here: {action}")
 
-    def restored(self, order: RestoreOrder, rank: int) -> Restored:
+    def restored(self, order: RestoreOrder, rank: int) -> RestoredState:
         shm = self.site.shm[rank // PER_NODE]
         if order.source == Source.STORAGE:
             return read_staged(shm / "staged", rank, WORLD)
@@ -282,7 +284,7 @@ def test_the_newest_state_that_is_left_is_taken(site: Site, seed: int) -> None:
         for step in (10, 20, 30):
             assert f"step {step}: " in decision.group.result.message
         return
-    (launch,) = [a for a in decision.actions if isinstance(a, Launch)]
+    (launch,) = [a for a in decision.actions if isinstance(a, LaunchGeneration)]
     step, where = STATES[left]
     source = {"slots": Source.MEMORY, "copies": Source.PEER, "storage": Source.STORAGE}[where]
     assert (launch.restore.step, launch.restore.source) == (step, source)
@@ -303,7 +305,7 @@ def save_slowly(shm: Path, storage: Path) -> tuple[int, int]:
 
     try:
         share = write_share(shm, str(storage), 40, 1, 3, 0, 1, [0, 1], wrote)
-        commit(str(storage), "job-x", 1, 3, 40, 2, [share], 1.0, 2.0)
+        commit_checkpoint(str(storage), "job-x", 1, 3, 40, 2, [share], 1.0, 2.0)
         os.write(there, b"!")
     finally:
         os._exit(0)
@@ -318,7 +320,7 @@ def test_a_save_that_is_killed_at_any_moment_counts_whole_or_not_at_all(shm: Pat
         for step in (30, 40):
             writer.write(step, shared(step), own(step, rank), pin=False)
     storage, dice, torn = tmp_path / "storage", random.Random(7), 0
-    commit(str(storage), "job-x", 1, 3, 30, 2, [write_share(shm, str(storage), 30, 1, 3, 0, 1, [0, 1])], 1.0, 2.0)
+    commit_checkpoint(str(storage), "job-x", 1, 3, 30, 2, [write_share(shm, str(storage), 30, 1, 3, 0, 1, [0, 1])], 1.0, 2.0)
     given = spec(1, processes_per_node=2, storage_url=str(storage))
     for _ in range(20):
         pid, pipe = save_slowly(shm, storage)
@@ -330,7 +332,7 @@ def test_a_save_that_is_killed_at_any_moment_counts_whole_or_not_at_all(shm: Pat
         found, _ = read_catalog(given, 3)
         newest = next(c for c in found if c.problem is None)
         if newest.step == 40:
-            assert stage(newest.url, shm, "staged", [0, 1], 2) is None
+            assert stage_checkpoint(newest.url, shm, "staged", [0, 1], 2) is None
             shutil.rmtree(newest.url)
             continue
         torn += 1

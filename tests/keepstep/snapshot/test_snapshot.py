@@ -19,15 +19,15 @@ from keepstep.snapshot.formats.slots import (
     HEADER,
     WRITING,
     discard_newer,
-    headers,
-    holdings,
+    iter_headers,
+    list_snapshots,
     open_slot,
     pinned_steps,
     read_header,
     slot_path,
-    unpin,
+    unpin_snapshots,
 )
-from keepstep.snapshot.transfer.host_copy import Copier
+from keepstep.snapshot.transfer.host_copy import ArrayCopier
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.restored import read_snapshot
@@ -43,7 +43,7 @@ def writer(shm: Path, rank: int = 0, ranks: int = 1, restored: int = 0) -> Snaps
 
 
 def steps(shm: Path, ranks: tuple[int, ...] = (0,), verify: bool = True) -> dict[int, bool]:
-    return {h.step: h.valid for h in holdings(shm, ranks, verify)}
+    return {h.step: h.valid for h in list_snapshots(shm, ranks, verify)}
 
 
 def check(shm: Path, step: int, ranks: int = 1) -> None:
@@ -75,9 +75,9 @@ def test_pinned_slot_stays_until_unpinned(shm: Path) -> None:
         assert not snapshots.write(step, *state(step), pin=step == 3).pinned  # an older one is still pinned
     assert pinned_steps(shm, [0, 1]) == {0: 1, 1: None}
     assert steps(shm) == {1: True, 5: True, 6: True}
-    unpin(shm, [0], 5)
+    unpin_snapshots(shm, [0], 5)
     assert pinned_steps(shm, [0]) == {0: 1}
-    unpin(shm, [0], 1)
+    unpin_snapshots(shm, [0], 1)
     assert snapshots.write(7, *state(7), pin=True).pinned
     assert pinned_steps(shm, [0]) == {0: 7}
     assert steps(shm) == {5: True, 6: True, 7: True}
@@ -87,7 +87,7 @@ def test_local_ranks_hold_one_replica_together(shm: Path) -> None:
     for rank in range(3):
         writer(shm, rank, 3).write(5, *state(5, rank), pin=False)
     check(shm, 5, ranks=3)
-    sizes = [header.end - HEADER for _, _, _, header in headers(shm, range(3)) if header.complete]
+    sizes = [header.end - HEADER for _, _, _, header in iter_headers(shm, range(3)) if header.complete]
     assert max(sizes) > 64 * 8 * 4  # one holds the matrix
     assert sorted(sizes)[1] < 64 * 8 * 4  # the others do not
     slot_path(shm, 1, 0).unlink()
@@ -102,14 +102,14 @@ def test_killed_in_mid_copy(shm: Path) -> None:
     child = os.fork()
     if child == 0:
         snapshots = writer(shm, restored=1)
-        copy = Copier.copy
+        copy = ArrayCopier.copy
 
-        def stuck(self: Copier, arrays: Any) -> Any:
+        def stuck(self: ArrayCopier, arrays: Any) -> Any:
             copy(self, arrays)
             os.write(announce, b"x")
             signal.pause()
 
-        Copier.copy = stuck  # type: ignore[method-assign]
+        ArrayCopier.copy = stuck  # type: ignore[method-assign]
         snapshots.write(2, *state(2), pin=False)
         os._exit(1)
     os.read(started, 1)
@@ -148,7 +148,7 @@ def test_flipped_byte_is_found_in_its_part(shm: Path, part: str, place: int) -> 
     section = (header.shared_sections() if part == "shared" else header.own_sections())[place]
     for at in (section.start, (section.start + section.stop) // 2, section.stop - 1):
         flip(path, at)
-        (holding,) = holdings(shm, [0], verify=True)
+        (holding,) = list_snapshots(shm, [0], verify=True)
         assert (holding.valid, holding.shared_valid, holding.own_valid) == (False, part == "own", part == "shared")
         assert f"wrong checksum in the {part} part of step 1" in (holding.problem or "")
         assert steps(shm, verify=False) == {1: True}
@@ -166,7 +166,7 @@ def test_flipped_byte_of_the_header_is_found(shm: Path) -> None:
     sound = path.read_bytes()
     for at in range(len(snapshots._slots[1].header.pack())):
         flip(path, at)
-        found = [(h.step, h.valid) for h in holdings(shm, [0], verify=False)]
+        found = [(h.step, h.valid) for h in list_snapshots(shm, [0], verify=False)]
         assert found[0] == (1, True)
         assert [f for f in found[1:] if f[1]] == ([(2, True)] if AT_PINNED <= at < AT_PINNED + 4 else [])
         after = writer(shm, restored=1)
@@ -210,7 +210,7 @@ def test_overwritten_while_read_is_refused(shm: Path) -> None:
 def test_foreign_files_are_not_slots(shm: Path) -> None:
     slot_path(shm, 0, 0).write_bytes(b"x" * 5000)
     slot_path(shm, 0, 1).write_bytes(struct.pack("<8sI", b"KEEPSNAP", 99) + b"\0" * 100)
-    assert holdings(shm, [0, 7], verify=True) == []
+    assert list_snapshots(shm, [0, 7], verify=True) == []
     assert AT_STATE == 12
 
 

@@ -8,20 +8,20 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.frameworks.plain import Plain
+from keepstep.frameworks.plain import PlainAdapter
 from keepstep.snapshot.formats.checkpoint_format import SavedTree, allows_elastic
 from keepstep.state import elastic
-from keepstep.state.rank_local import OwnState
-from keepstep.state.shards import SCATTERED, boxes, sharded
-from keepstep.state.tree import StateError, flatten
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.shards import SCATTERED, list_boxes, make_sharded_node
+from keepstep.state.tree import StateError, flatten_tree
 
 
-def saved(parts: dict[str, Any], random: Any = 0, **more: Any) -> OwnState:
-    return OwnState.from_tree({"parts": parts, "random": {"python": random}} | more)
+def saved(parts: dict[str, Any], random: Any = 0, **more: Any) -> RankLocalState:
+    return RankLocalState.from_tree({"parts": parts, "random": {"python": random}} | more)
 
 
-def adapt(owns: list[OwnState], rank: int, generators: list[str]) -> tuple[OwnState, tuple[str, ...]]:
-    return elastic.adapt(dict(enumerate(owns)), len(owns), rank, generators)
+def adapt(owns: list[RankLocalState], rank: int, generators: list[str]) -> tuple[RankLocalState, tuple[str, ...]]:
+    return elastic.adapt_local_state(dict(enumerate(owns)), len(owns), rank, generators)
 
 
 def test_equal_values_are_copied_not_aliased() -> None:
@@ -72,28 +72,30 @@ SAVED = {
 
 
 def test_own_state_keeps_its_saved_form() -> None:
-    own = OwnState.from_tree(SAVED | {"later": 1})
-    assert own == OwnState(**SAVED, unknown={"later": 1})
+    own = RankLocalState.from_tree(SAVED | {"later": 1})
+    assert own == RankLocalState(**SAVED, unknown={"later": 1})
     assert list(own.tree().items()) == [*SAVED.items(), ("later", 1)]
 
 
 def test_missing_fields_are_empty_and_empty_ones_are_not_saved() -> None:
-    assert OwnState.from_tree({"parts": {}, "random": {}}) == OwnState()
-    assert OwnState().tree() == {"parts": {}, "random": {}}
+    assert RankLocalState.from_tree({"parts": {}, "random": {}}) == RankLocalState()
+    assert RankLocalState().tree() == {"parts": {}, "random": {}}
 
 
 def test_a_resize_copies_or_drops_every_other_field() -> None:
-    own, _ = adapt([OwnState.from_tree(SAVED | {"window": {}})] * 2, 2, [])
+    own, _ = adapt([RankLocalState.from_tree(SAVED | {"window": {}})] * 2, 2, [])
     assert own.tree() == {key: SAVED[key] for key in ("parts", "random", "requires_grad", "attached")}
 
 
 def test_shards_are_put_together_and_scattered_values_collected() -> None:
     owns = [
-        saved({"model": {"w": sharded((4,), ["S(0)"], (2 * rank,), np.full(2, rank))}, "zero": {SCATTERED: {5 - rank: {"m": rank}}}})
+        saved(
+            {"model": {"w": make_sharded_node((4,), ["S(0)"], (2 * rank,), np.full(2, rank))}, "zero": {SCATTERED: {5 - rank: {"m": rank}}}}
+        )
         for rank in range(2)
     ]
     found = adapt(owns, 0, [])[0].parts
-    assert [box.offset for box in boxes(found["model"]["w"])] == [(0,), (2,)]
+    assert [box.offset for box in list_boxes(found["model"]["w"])] == [(0,), (2,)]
     assert found["zero"] == {SCATTERED: {4: {"m": 1}, 5: {"m": 0}}}
 
 
@@ -129,7 +131,7 @@ def test_derived_generators_depend_on_the_saved_state_and_the_rank() -> None:
             "o": np.random.RandomState(seed),
             "t": torch.Generator().manual_seed(seed),
         }
-        Plain().reseed(["python", "numpy", *made], made, rank)
+        PlainAdapter().reseed(["python", "numpy", *made], made, rank)
         named = made["p"].random(), made["n"].random(), made["o"].rand(), torch.rand(1, generator=made["t"]).item()
         return random.random(), np.random.rand(), *named
 
@@ -140,7 +142,7 @@ def test_derived_generators_depend_on_the_saved_state_and_the_rank() -> None:
 
 def test_all_ranks_must_consent() -> None:
     def tree(own: dict[str, Any]) -> SavedTree:
-        return SavedTree(flatten(own)[0], [])
+        return SavedTree(flatten_tree(own)[0], [])
 
     assert allows_elastic([tree({"parts": {}, "elastic": True})])
     assert not allows_elastic([tree({"parts": {}, "elastic": True}), tree({"parts": {}})])

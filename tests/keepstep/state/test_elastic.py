@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
 from tests.workers.replication.ports import listening
-from workers.checkpoint.catalog import stage
-from workers.replication.resize_shares import Relay
+from workers.checkpoint.catalog import stage_checkpoint
+from workers.replication.resize_shares import PieceRelay
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +25,7 @@ def staged(shm: Path, url: str, ranks: int) -> tuple[Path, dict[str, Any]]:
     """Stage the checkpoint in a node's memory for this many ranks."""
     folder = shm / f"for-{ranks}"
     folder.mkdir()
-    assert stage(url, folder, "staged", list(range(ranks)), ranks) is None
+    assert stage_checkpoint(url, folder, "staged", list(range(ranks)), ranks) is None
     return folder, {"step": 3, "source": "storage", "staged": "staged"}
 
 
@@ -49,7 +49,7 @@ def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: 
         if ranks == 3:  # another node keeps one of the old ranks
             (shm / "other" / "staged").mkdir(parents=True)
             (folder / "staged" / "snap-1-0").rename(shm / "other" / "staged" / "snap-1-0")
-        with listening(shm / "other") as other, listening(folder) as own, closing(Relay(folder, [own.address, other.address], 2)):
+        with listening(shm / "other") as other, listening(folder) as own, closing(PieceRelay(folder, [own.address, other.address], 2)):
             outputs = warm.run(folder, ranks, command.replace("STEPS", "5"), [0] * ranks, restore)
         assert outputs[0]["restored=3"] == f"found={state}"
         for step in (4, 5):
@@ -81,7 +81,7 @@ def test_without_consent_or_with_a_part_of_its_own_it_is_refused(warm: Warm, shm
     warm.run(shm, 2, "train_sharded.py 3 zero", [0, 0])
     url = store_checkpoint(shm, tmp_path / "silent", 3, 2)
     words = "it was written by 2 ranks, but this job has 3; use 2 ranks, or call run.restore(..., elastic=True) in the script"
-    assert str(stage(url, shm, "staged", [0, 1, 2], 3)) == words
+    assert str(stage_checkpoint(url, shm, "staged", [0, 1, 2], 3)) == words
 
     warm.run(shm, 2, "train_sharded.py 3 zero elastic drift", [0, 0])
     folder, restore = staged(shm, store_checkpoint(shm, tmp_path / "agreed", 3, 2), 1)
@@ -118,7 +118,7 @@ def test_an_infinite_metric_does_not_block_another_number_of_ranks(warm: Warm, s
 def test_a_position_that_cannot_be_divided_again_refuses_a_resize(warm: Warm, shm: Path, tmp_path: Path) -> None:
     warm.run(shm, 2, "resized.py loader", [0, 0])
     assert not StatusPage.open(shm / "board-0").read().elastic  # so the job waits for a node
-    ((_, reason, text),) = notes(shm, ()).values()
+    ((_, reason, text),) = read_notes(shm, ()).values()
     assert reason is EventReason.RESIZE_REFUSED
     assert "reader is a StatefulDataLoader" in text
-    assert "use 2 ranks" in str(stage(store_checkpoint(shm, tmp_path, 3, 2), shm, "staged", [0], 1))
+    assert "use 2 ranks" in str(stage_checkpoint(store_checkpoint(shm, tmp_path, 3, 2), shm, "staged", [0], 1))

@@ -14,9 +14,9 @@ import torch
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import lr_scheduler as lr
 
-from keepstep.frameworks.pytorch.adapter import Torch
-from keepstep.frameworks.pytorch.state.hyperparameters import TorchSettings
-from keepstep.protocol.notes import notes
+from keepstep.frameworks.pytorch.adapter import TorchAdapter
+from keepstep.frameworks.pytorch.state.hyperparameters import TorchHyperparameters
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.group import alone
@@ -88,7 +88,7 @@ def retry(shm: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
 
 
 def events(shm: Path) -> list[str]:
-    return [f"{reason}: {text}" for _, reason, text in notes(shm, ()).values()]
+    return [f"{reason}: {text}" for _, reason, text in read_notes(shm, ()).values()]
 
 
 def approx(used: list[tuple[float, ...]]) -> list[Any]:
@@ -192,7 +192,7 @@ def has_trained(run: Any, optimizer: Any) -> None:
     ids=["by hand", "own checkpoint", "tensor", "zero"],
 )
 def test_a_new_rate_in_other_scripts(shm: Path, options: dict[str, Any]) -> None:
-    with closing(Torch.join(read_environment())):
+    with closing(TorchAdapter.join(read_environment())):
         expected = train(shm, range(7), rate=0.02, **options)
         train(shm, range(4), **options)
         assert [each[0] for each in train(shm, range(4, 7), rate=0.02, **options)] == pytest.approx([each[0] for each in expected[4:]])
@@ -261,10 +261,10 @@ def test_a_retry_applies_the_value_that_a_restart_has_kept_out() -> None:
         def load_state_dict(self, state: dict[str, float]) -> None:
             vars(self).update(state)
 
-    record = TorchSettings({"average": Average(0.9)}).state()
+    record = TorchHyperparameters({"average": Average(0.9)}).state()
     for is_retry, expected in (False, 0.9), (True, 0.99):
         parts = {"average": Average(0.99)}
-        settings = TorchSettings(parts)
+        settings = TorchHyperparameters(parts)
         parts["average"].load_state_dict({"decay": 0.9})
         settings.load(record, is_retry)
         settings.merge(parts)
@@ -282,4 +282,4 @@ def test_a_wrapper_may_lack_its_state_before_the_first_step() -> None:
 
         def load_state_dict(self, state: dict[str, float]) -> None: ...
 
-    assert TorchSettings({"wrapper": Wrapper()}).optimizers()
+    assert TorchHyperparameters({"wrapper": Wrapper()}).optimizers()

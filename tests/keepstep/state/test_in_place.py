@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from keepstep.data import Batches
-from keepstep.dataloading.random_draws import global_generators
+from keepstep.dataloading.random_draws import global_generator_states
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
@@ -106,4 +106,4 @@ def test_a_pytorch_without_torch_accelerator_works_on_cpus(shm: Path, monkeypatc
         state[0] += 1
         run.step()
     assert state[0].tolist() == [2, 2]
-    assert global_generators().keys() == {"python", "numpy", "torch"}
+    assert global_generator_states().keys() == {"python", "numpy", "torch"}

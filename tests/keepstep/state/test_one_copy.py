@@ -17,7 +17,7 @@ from keepstep.snapshot.formats.slots import HEADER
 from keepstep.snapshot.reading.reader import open_snapshot
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state import saved_arrays
-from keepstep.state.saved_arrays import Reads, loaded
+from keepstep.state.saved_arrays import ReadBatch, load_tree
 from keepstep.state.tree import StateUnavailable
 from tests.keepstep.frameworks.torch_runs import torch_run
 
@@ -128,9 +128,9 @@ def test_any_box_can_be_read_in_chunks(shm: Path, monkeypatch: pytest.MonkeyPatc
     array = library.arange(7 * 3 * 2).reshape(7, 3, 2)
     SnapshotWriter(shm, ALONE, 0).write(1, {}, [array, array[0, 0, 1], array[:0]], pin=False)
     saved = open_snapshot(shm, 0, [0], 1).own
-    assert [each.tolist() for each in loaded(saved)] == [array.tolist(), 1, []]
+    assert [each.tolist() for each in load_tree(saved)] == [array.tolist(), 1, []]
     box, target = (slice(1, 6), slice(1, 3), slice(0, 1)), library.zeros_like(array)
-    with Reads() as reads:
+    with ReadBatch() as reads:
         reads.add(saved[0], target[box], box)
     assert target[box].tolist() == array[box].tolist()
     assert target.sum() == array[box].sum()

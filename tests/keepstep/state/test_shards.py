@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keepstep.state.shards import Box, boxes, join_shards, plan_copies, sharded, whole
+from keepstep.state.shards import ShardBox, join_shards, list_boxes, make_sharded_node, plan_copies, whole_box
 from keepstep.state.tree import StateError
 
 
@@ -17,19 +17,19 @@ def chunks(length: int, parts: int) -> list[tuple[int, int]]:
     return [(min(i * each, length), max(0, min(each, length - i * each))) for i in range(parts)]
 
 
-def grid(shape: tuple[int, ...], parts: tuple[int, ...]) -> list[Box]:
-    found = [Box((), ())]
+def grid(shape: tuple[int, ...], parts: tuple[int, ...]) -> list[ShardBox]:
+    found = [ShardBox((), ())]
     for length, count in zip(shape, parts, strict=True):
-        found = [Box((*b.offset, at), (*b.shape, n)) for b in found for at, n in chunks(length, count)]
+        found = [ShardBox((*b.offset, at), (*b.shape, n)) for b in found for at, n in chunks(length, count)]
     return found
 
 
-def cut(array: np.ndarray, box: Box) -> np.ndarray:
+def cut(array: np.ndarray, box: ShardBox) -> np.ndarray:
     return array[tuple(slice(o, o + n) for o, n in zip(box.offset, box.shape, strict=True))]
 
 
 @st.composite
-def layouts(draw: st.DrawFn) -> tuple[tuple[int, ...], list[Box], list[Box]]:
+def layouts(draw: st.DrawFn) -> tuple[tuple[int, ...], list[ShardBox], list[ShardBox]]:
     shape = tuple(draw(st.lists(st.integers(0, 7), max_size=3)))
     parts = [tuple(draw(st.integers(1, 4)) for _ in shape) for _ in range(2)]
     saved = draw(st.permutations(grid(shape, parts[0]) * draw(st.integers(1, 2))))  # replicas, in any order
@@ -39,7 +39,7 @@ def layouts(draw: st.DrawFn) -> tuple[tuple[int, ...], list[Box], list[Box]]:
 @pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(layouts())
-def test_every_layout_is_cut_into_every_other(layout: tuple[tuple[int, ...], list[Box], list[Box]]) -> None:
+def test_every_layout_is_cut_into_every_other(layout: tuple[tuple[int, ...], list[ShardBox], list[ShardBox]]) -> None:
     shape, saved, wanted = layout
     array = np.arange(int(np.prod(shape))).reshape(shape)
     pieces = [cut(array, box) for box in saved]
@@ -54,22 +54,25 @@ def test_every_layout_is_cut_into_every_other(layout: tuple[tuple[int, ...], lis
 
 def test_missing_elements_are_counted_and_placed() -> None:
     with pytest.raises(StateError, match=r"6 of 12 elements are missing in the saved shards, the first at \[2, 0\]"):
-        plan_copies(whole((4, 3)), [Box((0, 0), (2, 3)), Box((4, 0), (0, 3))])
+        plan_copies(whole_box((4, 3)), [ShardBox((0, 0), (2, 3)), ShardBox((4, 0), (0, 3))])
 
 
 def test_pieces_of_the_ranks_make_one_node() -> None:
-    nodes = [sharded((4, 2), ["S(0)"], (2 * rank, 0), np.full((2, 2), rank)) for rank in range(2)]
+    nodes = [make_sharded_node((4, 2), ["S(0)"], (2 * rank, 0), np.full((2, 2), rank)) for rank in range(2)]
     node = join_shards("model/w", nodes)
-    assert boxes(node) == [Box((0, 0), (2, 2)), Box((2, 0), (2, 2))]
+    assert list_boxes(node) == [ShardBox((0, 0), (2, 2)), ShardBox((2, 0), (2, 2))]
 
 
 @pytest.mark.parametrize(
     ("other", "words"),
     [
-        (sharded((4, 3), ["S(0)"], (2, 0), np.zeros((2, 3))), r"model/w: ranks saved arrays of different shapes, \[4, 2\] and \[4, 3\]"),
-        (sharded((4, 2), ["_S(0, 2)"], None, np.zeros((2, 2))), r"model/w: the placement _S\(0, 2\) works only with the number"),
+        (
+            make_sharded_node((4, 3), ["S(0)"], (2, 0), np.zeros((2, 3))),
+            r"model/w: ranks saved arrays of different shapes, \[4, 2\] and \[4, 3\]",
+        ),
+        (make_sharded_node((4, 2), ["_S(0, 2)"], None, np.zeros((2, 2))), r"model/w: the placement _S\(0, 2\) works only with the number"),
     ],
 )
 def test_pieces_that_do_not_fit_are_refused(other: dict[str, object], words: str) -> None:
     with pytest.raises(StateError, match=words):
-        join_shards("model/w", [sharded((4, 2), ["S(0)"], (0, 0), np.zeros((2, 2))), other])
+        join_shards("model/w", [make_sharded_node((4, 2), ["S(0)"], (0, 0), np.zeros((2, 2))), other])

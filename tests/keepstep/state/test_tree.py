@@ -13,24 +13,24 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keepstep.snapshot.formats.layout import lay_out, partition
-from keepstep.state.tree import StateError, flatten, materialize, spec_of, unflatten
+from keepstep.snapshot.formats.layout import partition_by_size, plan_layout
+from keepstep.state.tree import StateError, describe_leaf, flatten_tree, materialize_array, unflatten_tree
 from tests.keepstep.restored import locate
 from tests.keepstep.snapshot.random_trees import same, trees
 
 
 def round_trip(tree: Any) -> Any:
     """Through real bytes: JSON text for the skeleton, a safetensors image for the arrays."""
-    skeleton, leaves = flatten(tree, "own")
-    specs = [spec_of(path, leaf) for path, leaf in leaves]
-    layout = lay_out(specs)
+    skeleton, leaves = flatten_tree(tree, "own")
+    specs = [describe_leaf(path, leaf) for path, leaf in leaves]
+    layout = plan_layout(specs)
     image = bytearray(layout.size)
     image[: len(layout.prefix)] = layout.prefix
     for spec, at, (_, leaf) in zip(specs, layout.offsets, leaves, strict=True):
         data = leaf.contiguous().reshape(-1).view(torch.uint8).numpy() if spec.kind == "torch" else np.asarray(leaf)
         image[at : at + spec.size] = data.tobytes()
     found = locate(memoryview(bytes(image)))
-    return unflatten(json.loads(json.dumps(skeleton)), [materialize(spec, found[spec.path]) for spec in specs])
+    return unflatten_tree(json.loads(json.dumps(skeleton)), [materialize_array(spec, found[spec.path]) for spec in specs])
 
 
 @pytest.mark.slow
@@ -43,7 +43,7 @@ def test_round_trip(tree: Any) -> None:
 def test_places_that_look_alike_keep_apart() -> None:
     tree = {"a/b": np.int64(1), "a": {"b": np.int64(2), 1: np.int64(3), "1": np.int64(4), "#1": np.int64(5)}, "a~1b": np.int64(6)}
     assert same(round_trip(tree), tree)
-    paths = [path for path, _ in flatten(tree)[1]]
+    paths = [path for path, _ in flatten_tree(tree)[1]]
     assert len(set(paths)) == len(paths)
 
 
@@ -91,14 +91,14 @@ def test_state_that_contains_itself_is_refused() -> None:
     tree: list[Any] = []
     tree.append(tree)
     with pytest.raises(StateError, match="contains itself"):
-        flatten(tree)
+        flatten_tree(tree)
 
 
 @pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=3), st.integers(0, 1000), max_size=20), st.integers(1, 5))
 def test_partition_is_total_and_balanced(sizes: dict[str, int], parts: int) -> None:
-    owner = partition(sizes, parts)
+    owner = partition_by_size(sizes, parts)
     assert owner.keys() == sizes.keys()
-    assert owner == partition(dict(reversed(sizes.items())), parts)
+    assert owner == partition_by_size(dict(reversed(sizes.items())), parts)
     loads = [sum(max(1, sizes[p]) for p in sizes if owner[p] == part) for part in range(parts)]
     assert max(loads) - min(loads) <= max([*sizes.values(), 1])

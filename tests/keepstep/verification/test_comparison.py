@@ -8,20 +8,20 @@ import numpy as np
 import pytest
 
 from keepstep.verification.comparison import compare_step
-from keepstep.verification.sketch import Kind, Reading, Sample, pack_sample, unpack_sample
+from keepstep.verification.sketch import ReadingKind, SampleReading, StateSample, pack_sample, unpack_sample
 
 WEIGHTS, UPDATE, NOISE = np.random.default_rng(0).normal(size=(3, 256))
 ONE_ROW = np.arange(256) < 8
 
 
-def make_sample(update: Any = UPDATE, other: Any = UPDATE, bias: Any = UPDATE, rate: float = 0.9, seconds: float = 2.0) -> Sample:
+def make_sample(update: Any = UPDATE, other: Any = UPDATE, bias: Any = UPDATE, rate: float = 0.9, seconds: float = 2.0) -> StateSample:
     return {
-        "model/first": Reading(Kind.WEIGHT, WEIGHTS + update * 0.01, 2**-23),
-        "model/second": Reading(Kind.WEIGHT, WEIGHTS + other * 0.01, 2**-23),
-        "model/third": Reading(Kind.WEIGHT, WEIGHTS - other * 0.01, 2**-23),
-        "model/bias": Reading(Kind.MINOR, WEIGHTS + bias * 0.01, 2**-23),
-        "optimizer/lr": Reading(Kind.RATE, rate),
-        "timer/seconds": Reading(Kind.NUMBER, seconds),
+        "model/first": SampleReading(ReadingKind.WEIGHT, WEIGHTS + update * 0.01, 2**-23),
+        "model/second": SampleReading(ReadingKind.WEIGHT, WEIGHTS + other * 0.01, 2**-23),
+        "model/third": SampleReading(ReadingKind.WEIGHT, WEIGHTS - other * 0.01, 2**-23),
+        "model/bias": SampleReading(ReadingKind.MINOR, WEIGHTS + bias * 0.01, 2**-23),
+        "optimizer/lr": SampleReading(ReadingKind.RATE, rate),
+        "timer/seconds": SampleReading(ReadingKind.NUMBER, seconds),
     }
 
 
@@ -48,7 +48,7 @@ ROUNDED = UPDATE + NOISE / 256
         ({}, "unverified", "changed nothing"),
     ],
 )
-def test_verdicts(repeated: Sample, verification: str, text: str) -> None:
+def test_verdicts(repeated: StateSample, verification: str, text: str) -> None:
     result = compare_step(BEFORE, make_sample(), repeated)
     assert result.verification == verification
     assert text in result.detail
@@ -60,7 +60,7 @@ def test_a_step_without_an_update_proves_nothing() -> None:
 
 def test_rounding_elsewhere_does_not_excuse_a_scalar() -> None:
     pairs = (BEFORE, 0.0), (make_sample(), 0.01), (make_sample(ROUNDED, ROUNDED), -5.0)
-    before, first, repeated = (sample | {"alpha": Reading(Kind.WEIGHT, value)} for sample, value in pairs)
+    before, first, repeated = (sample | {"alpha": SampleReading(ReadingKind.WEIGHT, value)} for sample, value in pairs)
     assert compare_step(before, first, repeated)[::2] == ("unverified", "alpha")
 
 
@@ -74,7 +74,8 @@ def test_many_updates_on_a_device_may_amplify_rounding() -> None:
 
 def test_a_coarse_type_can_hide_the_answer() -> None:
     before, first, repeated = (
-        {"model/w": Reading(Kind.WEIGHT, (1 + (np.arange(256) < count) / 1024).astype(np.float16), 2**-10)} for count in (0, 3, 6)
+        {"model/w": SampleReading(ReadingKind.WEIGHT, (1 + (np.arange(256) < count) / 1024).astype(np.float16), 2**-10)}
+        for count in (0, 3, 6)
     )
     assert compare_step(before, first, repeated).verification == "unverified"
 
@@ -82,12 +83,14 @@ def test_a_coarse_type_can_hide_the_answer() -> None:
 @pytest.mark.parametrize(("total", "loss", "verification"), [(2.0, 5.0, "exact"), (3.0, 5.0, "differs"), (2.0, 9.0, "unverified")])
 def test_without_arrays_the_numbers_decide(total: float, loss: float, verification: str) -> None:
     pairs = (1.0, 6.0), (2.0, 5.0), (total, loss)
-    before, first, repeated = ({"state/total": Reading(Kind.NUMBER, number), "loss": Reading(Kind.HINT, hint)} for number, hint in pairs)
+    before, first, repeated = (
+        {"state/total": SampleReading(ReadingKind.NUMBER, number), "loss": SampleReading(ReadingKind.HINT, hint)} for number, hint in pairs
+    )
     assert compare_step(before, first, repeated).verification == verification
 
 
 def test_packing_keeps_every_bit() -> None:
-    sample = make_sample(seconds=float("nan")) | {"a\nb": Reading(Kind.ARRAY, np.arange(11, dtype=np.uint8))}
+    sample = make_sample(seconds=float("nan")) | {"a\nb": SampleReading(ReadingKind.ARRAY, np.arange(11, dtype=np.uint8))}
     unpacked, rest = unpack_sample(pack_sample(sample) + b"rest")
     assert rest == b"rest"
     np.testing.assert_equal(unpacked, sample)

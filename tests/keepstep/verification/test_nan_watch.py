@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from keepstep.verification.nan_watch import NanWatch
-from keepstep.verification.sketch import Kind, Reading
+from keepstep.verification.sketch import ReadingKind, SampleReading
 
 
 @pytest.mark.parametrize(
@@ -29,7 +29,9 @@ from keepstep.verification.sketch import Kind, Reading
     ],
 )
 def test_the_last_sample(kinds: str, samples: list[tuple[float, ...]], is_ruined: bool | None) -> None:
-    watch, kind_of = NanWatch(), {"w": Kind.WEIGHT, "a": Kind.ARRAY}
+    watch, kind_of = NanWatch(), {"w": ReadingKind.WEIGHT, "a": ReadingKind.ARRAY}
     for values in samples:
-        found = watch.is_ruined({str(n): Reading(kind_of[kinds[n]], np.full(8, value, float), 1e-7) for n, value in enumerate(values)})
+        found = watch.is_ruined(
+            {str(n): SampleReading(kind_of[kinds[n]], np.full(8, value, float), 1e-7) for n, value in enumerate(values)}
+        )
     assert found is is_ruined

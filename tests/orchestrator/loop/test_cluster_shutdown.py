@@ -10,7 +10,7 @@ import pytest
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.lifecycle.transitions import has_no_ranks_left
-from orchestrator.core.model.entities import GroupView, Job, Presence
+from orchestrator.core.model.entities import GroupPresence, GroupView, Job
 from orchestrator.core.model.states import JobState
 from orchestrator.loop import cluster_shutdown
 from tests.orchestrator.control_plane import Place
@@ -44,7 +44,7 @@ def down(place: Place, save: bool = True, responds: bool = True) -> list[str]:
     """Names those that still ran, as the command does."""
     fence = place.lease.require()
     assert cluster_shutdown.stop_jobs(place.store, place.cluster, fence, place.clock, ROOTS, save, lambda _: go_on(place)) is responds
-    marked = cluster_shutdown.mark(place.store, fence, place.clock)
+    marked = cluster_shutdown.mark_taken_down(place.store, fence, place.clock)
     place.cluster.groups.clear()
     return [job.id for job in marked]
 
@@ -116,7 +116,7 @@ def test_a_silent_group_holds_up_the_down_only_briefly(place: Place) -> None:
 def test_down_waits_for_a_group_that_is_about_to_report_its_end(place: Place, silent: bool) -> None:
     job, group = trains(place)
     go_on(place, 60)
-    saving = GroupView(Presence.PRESENT, replace(group.report, phase=GroupPhase.RUNNING, outcome=None, ended_at=None))
+    saving = GroupView(GroupPresence.PRESENT, replace(group.report, phase=GroupPhase.RUNNING, outcome=None, ended_at=None))
     answers, observe = [SILENT if silent else saving], place.cluster.observe
 
     def first_later(keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:

@@ -11,16 +11,16 @@ import pytest
 from sqlalchemy import select, update
 
 from keepstep.protocol.report import Source
-from orchestrator.adapters.db.engine import writing
+from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, AUDIT, JOBS, NOTICES
-from orchestrator.core.actions import JobStep
-from orchestrator.core.ledger.booking import book_late
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.ledger.booking import book_late_timesheet
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model.entities import Event, GroupView, Job
+from orchestrator.core.model.entities import GroupView, Job, JobEvent
 from orchestrator.core.model.states import JobState
-from orchestrator.errors import Refused, Unreadable
-from orchestrator.services.jobs.live_inspection import Live
+from orchestrator.errors import RefusedError, UnreadableRecordError
+from orchestrator.services.jobs.live_inspection import LiveJobService
 from tests.orchestrator.control_plane import Place
 from workers.contract.messages import (
     CheckpointCheck,
@@ -67,7 +67,7 @@ class HostileJob(Place):
         first = self.store.attempt(self.id, 1).events_seen + 1
         self.report(events=tuple(GroupEvent(first + n, self.clock.at, reason, message) for n in range(count)))
 
-    def events(self, text: str) -> list[Event]:
+    def events(self, text: str) -> list[JobEvent]:
         return [event for event in self.store.events(self.id, 10_000, None)[0] if text in event.message]
 
     def reconciler(self, **changes: Any) -> Any:
@@ -141,7 +141,7 @@ def test_a_job_cannot_put_off_its_cost_limit_forever(hostile: HostileJob) -> Non
 
 
 def test_a_report_that_the_database_refuses_does_not_block_a_cancel(hostile: HostileJob) -> None:
-    with writing(hostile.store._engine) as connection:
+    with write_transaction(hostile.store._engine) as connection:
         connection.exec_driver_sql("CREATE TRIGGER t BEFORE UPDATE ON jobs WHEN NEW.step = 777 BEGIN SELECT RAISE(ABORT, 'no'); END")
     hostile.report(step=777)
     hostile.cancel_and_delete()
@@ -149,7 +149,7 @@ def test_a_report_that_the_database_refuses_does_not_block_a_cancel(hostile: Hos
 
 def test_rows_that_an_earlier_release_has_spoiled_stay_usable(hostile: HostileJob) -> None:
     before = hostile.job
-    with writing(hostile.store._engine) as connection:
+    with write_transaction(hostile.store._engine) as connection:
         connection.execute(update(JOBS).values(metrics='{"loss":"x"}'))
         connection.execute(update(ATTEMPTS).values(ranks='[{"nonfinite":[["loss","x"]]}]'))
     assert hostile.job == replace(before, metrics={})
@@ -158,8 +158,8 @@ def test_rows_that_an_earlier_release_has_spoiled_stay_usable(hostile: HostileJo
 
 def test_the_store_writes_no_row_that_it_cannot_read(hostile: HostileJob) -> None:
     before = hostile.job
-    with pytest.raises(Unreadable):
-        hostile.store.save_step(JobStep(replace(before, metrics={"loss": "x"}), None), hostile.lease.fence)
+    with pytest.raises(UnreadableRecordError):
+        hostile.store.save_step(JobUpdate(replace(before, metrics={"loss": "x"}), None), hostile.lease.fence)
     assert hostile.job == before
 
 
@@ -233,8 +233,8 @@ def test_a_checkpoint_lies_in_the_jobs_own_folder(hostile: HostileJob) -> None:
 @pytest.mark.parametrize("answer", [(0, "rm everything"), (0, "echo hello more"), ("0", "echo hello"), None])
 def test_a_job_cannot_change_the_command_that_is_recorded_for_a_user(hostile: HostileJob, answer: object) -> None:
     hostile.cluster.open_exec = lambda *_: answer
-    with pytest.raises(Refused, match="the job"):
-        Live(hostile.service, hostile.cluster, hostile.clock).open(hostile.id, 0, ["echo", "hello"], None)
+    with pytest.raises(RefusedError, match="the job"):
+        LiveJobService(hostile.service, hostile.cluster, hostile.clock).open(hostile.id, 0, ["echo", "hello"], None)
     assert not hostile.events("ran a command")
 
 
@@ -242,4 +242,4 @@ def test_a_timesheet_from_storage_cannot_make_time_free(hostile: HostileJob) -> 
     hostile.look(4, 30)
     attempt = hostile.store.attempt(hostile.id, 1)
     forged = replace(attempt.meter.sheet, settled={Bucket.SPARE: attempt.meter.held_s}, pending_s=0.0)
-    assert book_late(attempt, forged, hostile.clock.at) == (attempt, ())
+    assert book_late_timesheet(attempt, forged, hostile.clock.at) == (attempt, ())

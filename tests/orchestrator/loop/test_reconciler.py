@@ -17,8 +17,8 @@ from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.actions import EndGroup
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
-from orchestrator.core.scheduling.outcomes import Placement
-from orchestrator.errors import Conflict, Unavailable
+from orchestrator.core.scheduling.outcomes import JobPlacement
+from orchestrator.errors import Unavailable, VersionConflictError
 from orchestrator.services.secrets import JobSecrets
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.make import spec
@@ -76,7 +76,7 @@ def test_groups_of_jobs_or_attempts_that_no_record_knows_are_removed(place: Plac
     place.look(5)
     assert len(place.cluster.groups) == 3
     place.store.delete_job(gone.id)
-    with engine.writing(place.store._engine) as connection:
+    with engine.write_transaction(place.store._engine) as connection:
         connection.execute(update(JOBS).where(JOBS.c.id == back.id).values(attempt=0, state="PENDING"))
         connection.execute(delete(ATTEMPTS).where(ATTEMPTS.c.job_id == back.id))
     place.look()
@@ -156,7 +156,7 @@ def test_a_step_that_finds_another_version_does_nothing(place: Place) -> None:
 
     class Late(SqlStore):
         def save_step(self, step: Any, fence: int) -> Job:
-            raise Conflict("changed")
+            raise VersionConflictError("changed")
 
     loop = place.reconciler(store=Late(place.store._engine))
     assert loop.once() < 0.1
@@ -216,7 +216,7 @@ def test_a_job_with_locked_secrets_holds_up_no_other(place: Place) -> None:
     free = place.submit(name="free", priority=10, **everything)
     place.look()
     assert {key[0] for key in place.cluster.groups} == {free.id}
-    assert planned == Placement(place.cluster.groups[free.id, 1].spec.nodes)
+    assert planned == JobPlacement(place.cluster.groups[free.id, 1].spec.nodes)
 
 
 def test_a_group_that_was_planned_is_not_made_where_its_secrets_cannot_be_opened(place: Place) -> None:
@@ -239,7 +239,7 @@ def test_a_group_that_was_planned_is_not_made_where_its_secrets_cannot_be_opened
 def test_a_job_is_not_cancelled_while_a_group_of_an_earlier_attempt_is_there(place: Place) -> None:
     job, remove = place.submit(), place.cluster.remove
     place.look(5)
-    with engine.writing(place.store._engine) as connection:
+    with engine.write_transaction(place.store._engine) as connection:
         connection.execute(update(JOBS).where(JOBS.c.id == job.id).values(attempt=0, state="PENDING"))
         connection.execute(delete(ATTEMPTS).where(ATTEMPTS.c.job_id == job.id))
     place.cluster.remove = lambda *_: _stuck()  # type: ignore[method-assign]

@@ -10,13 +10,13 @@ from typing import Any, cast
 
 import pytest
 
-from orchestrator.core.model.entities import Job, Node, NodeState, Wish, World
-from orchestrator.core.model.resources import need_per_node
+from orchestrator.core.model.entities import ClusterView, Job, Node, NodeState, Wish
+from orchestrator.core.model.resources import node_requirements
 from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.core.placement.node_capacity import rooms
+from orchestrator.core.placement.node_capacity import list_node_capacities
 from orchestrator.core.placement.warm_ups import MOST_PER_PROJECT, MOST_RUNNING, PAUSE_FACTOR, REFRESH_S, RETRY_S, WORKLOADS_PER_NODE
-from orchestrator.core.plan import plan
-from orchestrator.core.scheduling.pool import Pool
+from orchestrator.core.plan import plan_jobs
+from orchestrator.core.scheduling.pool import NodePool
 from orchestrator.loop.warm_up_pass import LOOK_S, WarmUpPass
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
 from workers.contract.group_spec import GroupSpec
@@ -35,7 +35,7 @@ class Cluster:
 
     def __init__(self, jobs: list[Job], free: list[Node]) -> None:
         attempts = {one.id: attempt(job_id=one.id, nodes=(NodePlace(0, one.id),)) for one in jobs}
-        self.world = World(tuple(jobs), attempts, {}, (*(node(one.id, labels={"rack": "r1"}) for one in jobs), *free))
+        self.world = ClusterView(tuple(jobs), attempts, {}, (*(node(one.id, labels={"rack": "r1"}) for one in jobs), *free))
         self.warm_up_pass = WarmUpPass(self, ["pytorch"], ROOTS, cast(Any, None), lambda given: given, self._submit)
         self.now, self.problem, self.launchers = NOW, cast(str | None, None), 2
         self.started: list[tuple[str, str]] = []
@@ -190,12 +190,14 @@ def test_the_warm_node_takes_over(warm: str, is_relaunch: bool) -> None:
     report = NodeReport(frozenset({0}), 1, missing=1, wanted=1, gone=frozenset({0}))
     last = attempt(AttemptState.ENDED if is_relaunch else AttemptState.ACTIVE, report_version=5)
     groups = {} if is_relaunch else {(lost.id, 1): seen(nodes=report)}
-    (step,) = plan(World((lost,), {lost.id: last}, groups, (node("x"), node("y")), warm_nodes={lost.id: [warm]}), NOW, ROOTS).steps
+    (step,) = plan_jobs(
+        ClusterView((lost,), {lost.id: last}, groups, (node("x"), node("y")), warm_nodes={lost.id: [warm]}), NOW, ROOTS
+    ).steps
     assert step.attempt is not None
     assert step.attempt.nodes[-1].node_id == warm
 
 
 @pytest.mark.parametrize("rule", [{"avoided": ["x"]}, {"preferred": ["y"]}, {"machines": ["x"]}])
 def test_safety_comes_before_warmth(rule: dict[str, Any]) -> None:
-    pool = Pool(rooms([node("x"), node("y"), replace(node("z"), name="x")], (), {}))
-    assert pool.take(need_per_node(spec().resources), 1, warm=["x"], **rule) == ["y"]
+    pool = NodePool(list_node_capacities([node("x"), node("y"), replace(node("z"), name="x")], (), {}))
+    assert pool.take(node_requirements(spec().resources), 1, warm=["x"], **rule) == ["y"]

@@ -6,7 +6,7 @@ import pytest
 
 from orchestrator.core.model.entities import GroupView
 from orchestrator.core.model.states import AttemptState as A
-from orchestrator.services.group_stopwatch import LONGEST_S, RemoteClock, Stopwatch
+from orchestrator.services.group_stopwatch import LONGEST_S, GroupStopwatch, RemoteClock
 from tests.orchestrator.make import ABSENT, SILENT, UNKNOWN, attempt, seen
 
 KEY = ("job-aaaaaaaaaaaa", 1)
@@ -31,7 +31,7 @@ HOUR = 3600.0
 )  # fmt: skip
 def test_what_counts(looks: list[tuple[float, A, GroupView]], in_state_s: float, absent_s: float) -> None:
     now = 0.0
-    watch = Stopwatch(lambda: now)
+    watch = GroupStopwatch(lambda: now)
     for now, state, view in looks:  # noqa: B007
         timed = watch.time({KEY: view}, {KEY[0]: attempt(state)}, fence=1)[KEY]
     assert (timed.in_state_s, timed.absence.for_s if timed.absence else 0) == (in_state_s, absent_s)
@@ -39,7 +39,7 @@ def test_what_counts(looks: list[tuple[float, A, GroupView]], in_state_s: float,
 
 @pytest.mark.parametrize(("fences", "seconds"), [((1, 1, 1), 10), ((1, 1, 3), 0), ((1, 3, 3), 5)])
 def test_time_in_which_another_server_led_does_not_count(fences: tuple[int, ...], seconds: float) -> None:
-    watch = Stopwatch(iter((0.0, 5.0, 10.0)).__next__)
+    watch = GroupStopwatch(iter((0.0, 5.0, 10.0)).__next__)
     *_, timed = (watch.time({KEY: ABSENT}, {KEY[0]: attempt()}, fence)[KEY] for fence in fences)
     assert (timed.watched_s, timed.in_state_s, timed.absence and timed.absence.for_s) == (seconds,) * 3
 

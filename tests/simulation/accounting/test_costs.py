@@ -7,34 +7,34 @@ from types import SimpleNamespace
 
 import pytest
 
-from api.pages.charts.axes import Scale
-from api.pages.views.timeline import Curve, timeline
+from api.pages.charts.axes import AxisScale
+from api.pages.views.timeline import TimelineCurve, build_timeline
 from orchestrator.core.insights import gpu_use
 from orchestrator.core.ledger import booking
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import FAILURES
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
+from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
 from orchestrator.loop.node_pass import NodePass
-from orchestrator.services.jobs.results.costs import Costs, Ledger
+from orchestrator.services.jobs.results.costs import CostService, JobLedger
 from tests.orchestrator.core.nodes.fleet import PASSED, fault
 from tests.simulation.checks import Violation
 from tests.simulation.clock import at_once
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.scenarios import submit, training, trains_again, until
-from workers.agent.coordinator_state import Kept
+from workers.agent.coordinator_state import CoordinatorBackup
 from workers.contract.health import RECORDED_MARK, GpuUsage, HealthReport, Usage
 from workers.contract.timesheet import Bucket
 
 
-def costs(run: Run) -> Costs:
+def costs(run: Run) -> CostService:
     """A node costs 1 per second."""
-    return Costs(run.store, run.clock, [Price(cpu_hour=HOUR / 4)])
+    return CostService(run.store, run.clock, [Price(cpu_hour=HOUR / 4)])
 
 
-def ledger(run: Run) -> Ledger:
+def ledger(run: Run) -> JobLedger:
     return costs(run).ledger(run.job(run.jobs[0]))
 
 
@@ -86,7 +86,7 @@ def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
     assert found.totals.steps == run.job(job_id).best_step
     assert found.totals.seconds[Bucket.REPEATED_STEPS] > 0
     assert Bucket.STARTUP not in found.attempts[1][1].seconds
-    parts = [part.cost() for part in costs(run).of_incidents(job_id, run.store.brief_incidents(job_id))]
+    parts = [part.cost() for part in costs(run).sum_by_incident(job_id, run.store.brief_incidents(job_id))]
     assert min(parts) > 0
     assert sum(parts) == pytest.approx(found.totals.cost(FAILURES))
 
@@ -130,7 +130,7 @@ def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failure
     group = training(run, nodes=2)
     message = f"GPU 3 has XID 48. {RECORDED_MARK}" if is_recorded else "GPU 3 has XID 48."
     reports = {"node1": HealthReport((replace(fault(), message=message),), "", 0)}
-    run.store.nodes.save(plan_nodes(NodeWorld(run.store.nodes.records(), run.cluster.nodes(), reports=reports), run.clock.now()), None)
+    run.store.nodes.save(plan_nodes(NodePlanInput(run.store.nodes.records(), run.cluster.nodes(), reports=reports), run.clock.now()), None)
     trains_again(run, group)
     job, (incident,), totals = run.job(run.jobs[0]), run.store.incidents(run.jobs[0], 10, None)[0], ledger(run).totals
     assert (incident.cause, incident.blamed_node, incident.action, incident.lost_steps) == ("sick_node", "node1", "replace_node", 0)
@@ -142,7 +142,9 @@ def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failure
     assert costs(run).of_incident(incident).cost() == pytest.approx(totals.cost(FAILURES))
     assert run.store.ledger.failures(0, run.clock.now())[0] == (0 if is_recorded else 1)
     assert job.pace.total.interrupted_s == pytest.approx(0 if is_recorded else totals.seconds[Bucket.RECOVERY], abs=1e-3)
-    (mark,) = timeline(Scale(job.created_at, run.clock.now()), run.store.attempts(job.id), [incident], [], Curve(), run.clock.now()).marks
+    (mark,) = build_timeline(
+        AxisScale(job.created_at, run.clock.now()), run.store.attempts(job.id), [incident], [], TimelineCurve(), run.clock.now()
+    ).marks
     assert (mark.shape, "The job left a sick node" in mark.text) == ("drill" if is_recorded else "move", True)
     assert any(event.message.startswith("training continues after") for event in group.group.log.events)
 
@@ -251,7 +253,7 @@ def test_a_clock_jump_changes_nothing(run: Run, jump: float, after_s: float) -> 
 def test_a_job_pays_for_both_timesheets_if_all_state_is_lost(run: Run) -> None:
     group = training(run)
     for agent in group.reserved:
-        agent.kept = Kept()
+        agent.kept = CoordinatorBackup()
     group.coordinator_dies(run.clock.now(), back_in=3, forgets=True)
     until(run, lambda: group.group.books.opened_at != group.made_at)
     cancel(run)
@@ -263,7 +265,7 @@ def test_a_hundred_jobs_add_up(run: Run) -> None:
     for _ in range(100):
         short_job(run, cpus=0.125)
     until(run, lambda: not run.unfinished())
-    parts = costs(run).of_jobs(run.jobs).values()
+    parts = costs(run).sum_by_job(run.jobs).values()
     assert run.audit.exact == 100
     assert costs(run).usage("day")[1].cost() == pytest.approx(sum(part.held_s / 32 for part in parts))
 

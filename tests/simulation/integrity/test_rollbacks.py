@@ -42,7 +42,7 @@ def test_a_rollback_survives(run: Run, fault: str) -> None:
 
 
 def test_the_checker_finds_a_deleted_state_from_before_a_rise(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.policy.integrity.divergence.keep_good", lambda group, step: group)
+    monkeypatch.setattr("workers.policy.integrity.divergence.keep_good_checkpoint", lambda group, step: group)
     monkeypatch.setattr("workers.policy.checkpoints.retention.OLDER", (0, 0, 0))
     training(run, nodes=1).loss_rises()
     with pytest.raises(Violation, match="the last good state"):

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.core.model.states import JobState
-from orchestrator.core.model.workloads import Rules
+from orchestrator.core.model.workloads import SchedulerConfig
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.group import CHECKPOINT_EVERY, SimGroup
 from tests.simulation.scenarios import run as run
 from tests.simulation.scenarios import submit, training, until
-from workers.contract.agent_messages import Lineage
-from workers.policy.model.group import Stage
+from workers.contract.agent_messages import SnapshotLineage
+from workers.policy.model.group import CoordinatorState
 from workers.policy.recovery import restore_choice
 
 pytestmark = pytest.mark.slow
@@ -65,7 +65,7 @@ def test_spares_do_not_replace_a_whole_lineup_that_is_cut_off(run: Run) -> None:
 
 @pytest.mark.parametrize(("cut_s", "attempt", "source"), [(20, 1, "memory"), (45, 2, "memory"), (100, 2, "storage")])
 def test_two_of_three_nodes_with_shards_are_cut_off(cut_s: int, attempt: int, source: str) -> None:
-    run = Run(seed=1, nodes=5, cuts_off=True, rules=Rules())
+    run = Run(seed=1, nodes=5, cuts_off=True, rules=SchedulerConfig())
     run.dice.faults = False
     group = training(run, "sharded", nodes=3, spare_nodes=2)
     step, cut_at = group.ranks[0].step, run.clock.now()
@@ -109,7 +109,7 @@ def test_a_cancel_frees_the_memory_at_once(run: Run) -> None:
 def lose_with_a_stale_node(run: Run) -> int:
     group = training(run, nodes=2)
     step, stale = lose(run, group), group.agents[0]
-    stale.lineage, stale.authors = Lineage((0, 0)), {step: (0, 0)}
+    stale.lineage, stale.authors = SnapshotLineage((0, 0)), {step: (0, 0)}
     return step
 
 
@@ -119,7 +119,7 @@ def test_the_same_step_of_another_history_is_not_used(run: Run) -> None:
 
 
 def test_the_checker_finds_mixed_histories(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restore_choice, "drop_stale", lambda group, seen: ())
+    monkeypatch.setattr(restore_choice, "drop_stale_snapshots", lambda group, seen: ())
     lose_with_a_stale_node(run)
     with pytest.raises(Violation, match="one history"):
         resumed(run, 2)
@@ -127,14 +127,14 @@ def test_the_checker_finds_mixed_histories(run: Run, monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize(("why", "cut"), [("suspend", 2), ("suspend", 3), ("preemption", 2)])
 def test_nodes_are_cut_off_while_the_job_leaves_them(why: str, cut: int) -> None:
-    run = Run(seed=1, nodes=3, cuts_off=True, rules=Rules(min_run_s=5.0))
+    run = Run(seed=1, nodes=3, cuts_off=True, rules=SchedulerConfig(min_run_s=5.0))
     run.dice.faults = False
     group, job_id = training(run, "sharded", nodes=3), run.jobs[0]
     if why == "suspend":
         run.service.suspend(job_id)
     else:
         submit(run, nodes=3, priority=90)
-    until(run, lambda: group.group.end or group.group.stage is Stage.SAVING)
+    until(run, lambda: group.group.end or group.group.stage is CoordinatorState.SAVING)
     step = group.ranks[0].step
     run.cluster.unplugged = {agent.node_id: run.clock.now() for agent in group.agents[-cut:]}
     until(run, lambda: run.job(job_id).state in (JobState.SUSPENDED, JobState.PENDING))

@@ -12,7 +12,7 @@ from orchestrator.core.model.states import AttemptState, JobState
 from tests.simulation.checks import check_verdict
 from tests.simulation.driver import Run
 from tests.simulation.group import SimGroup
-from workers.policy.model.group import Stage
+from workers.policy.model.group import CoordinatorState
 
 STEPS = 70
 LED_AT = 30  # a step after the first checkpoint, which is of step 20
@@ -32,7 +32,7 @@ SPEC = {
 class Moment:
     """``way`` leads there from a generation that trains; None: every job comes by."""
 
-    stage: Stage
+    stage: CoordinatorState
     way: Callable[[Scene, SimGroup], None] | None = None
     ends: JobState = JobState.SUCCEEDED  # without a further fault
     fetching: bool = False  # only while ranks wait for their state
@@ -61,11 +61,15 @@ class Scene:
 
     def watch(self, group: SimGroup, acted: bool) -> None:
         if self.moment.way is not None and not self.led:
-            if group.group.stage is Stage.TRAINING and group.group.generation.training and (group.group.progress.best_step or 0) >= LED_AT:
+            if (
+                group.group.stage is CoordinatorState.TRAINING
+                and group.group.generation.training
+                and (group.group.progress.best_step or 0) >= LED_AT
+            ):
                 self.led = True
                 self.moment.way(self, group)
             return
-        self.left |= self.moment.way is None or group.group.stage is not Stage.TRAINING
+        self.left |= self.moment.way is None or group.group.stage is not CoordinatorState.TRAINING
         is_there = group.group.stage is self.moment.stage and group.group.fetching >= self.moment.fetching
         if self.left and not self.reached and is_there and acted is self.fault.acted:
             self.reached = True
@@ -78,7 +82,7 @@ def _fails(how: str) -> Callable[[Scene, SimGroup], None]:
         is_repeat = (
             restore is not None and restore.newest_step is not None and not group.group.generation.training
         )  # its errors cost no budget
-        is_running = any(rank.ended_at is None for rank in group.ranks) and group.group.stage != Stage.STOPPING
+        is_running = any(rank.ended_at is None for rank in group.ranks) and group.group.stage != CoordinatorState.STOPPING
         scene.bug |= how == "bug" and is_running and not is_repeat
         group.rank_fails(how, scene.now)
 
@@ -155,30 +159,30 @@ def _calls(fate: str) -> Callable[[Scene, SimGroup], None]:
 
 
 MOMENTS = {
-    "placing": Moment(Stage.PLACING),
-    "warming": Moment(Stage.WARMING),
-    "warming again": Moment(Stage.WARMING, _agent(0.5)),
-    "locating": Moment(Stage.LOCATING),
-    "locating again": Moment(Stage.LOCATING, _forgets_and_fails(slice(None))),
-    "staging": Moment(Stage.STAGING, _forgets_and_fails(slice(None))),
-    "fetching": Moment(Stage.TRAINING, _forgets_and_fails(slice(1, None)), fetching=True),
-    "launching": Moment(Stage.LAUNCHING),
-    "launching again": Moment(Stage.LAUNCHING, _fails("kill")),
-    "training": Moment(Stage.TRAINING),
-    "training again": Moment(Stage.TRAINING, _fails("kill")),
-    "stopping": Moment(Stage.STOPPING, _fails("kill")),
-    "replacing": Moment(Stage.REPLACING, _node_for_good),
-    "fetching for a newcomer": Moment(Stage.TRAINING, _node_for_good, fetching=True),
-    "fetching from a drained node": Moment(Stage.TRAINING, _drain, fetching=True),
-    "finishing": Moment(Stage.FINISHING),
-    "ending": Moment(Stage.ENDING, _cancel, JobState.CANCELLED),
-    "saving": Moment(Stage.SAVING, _suspend),
-    "closing": Moment(Stage.CLOSING),
-    "closing, failed": Moment(Stage.CLOSING, _fails("bug"), JobState.FAILED),
-    "ended": Moment(Stage.ENDED),
-    "ended, failed": Moment(Stage.ENDED, _fails("bug"), JobState.FAILED),
-    "ended, cancelled": Moment(Stage.ENDED, _cancel, JobState.CANCELLED),
-    "saving, failed": Moment(Stage.SAVING, _fails("bug"), JobState.FAILED),
+    "placing": Moment(CoordinatorState.PLACING),
+    "warming": Moment(CoordinatorState.WARMING),
+    "warming again": Moment(CoordinatorState.WARMING, _agent(0.5)),
+    "locating": Moment(CoordinatorState.LOCATING),
+    "locating again": Moment(CoordinatorState.LOCATING, _forgets_and_fails(slice(None))),
+    "staging": Moment(CoordinatorState.STAGING, _forgets_and_fails(slice(None))),
+    "fetching": Moment(CoordinatorState.TRAINING, _forgets_and_fails(slice(1, None)), fetching=True),
+    "launching": Moment(CoordinatorState.LAUNCHING),
+    "launching again": Moment(CoordinatorState.LAUNCHING, _fails("kill")),
+    "training": Moment(CoordinatorState.TRAINING),
+    "training again": Moment(CoordinatorState.TRAINING, _fails("kill")),
+    "stopping": Moment(CoordinatorState.STOPPING, _fails("kill")),
+    "replacing": Moment(CoordinatorState.REPLACING, _node_for_good),
+    "fetching for a newcomer": Moment(CoordinatorState.TRAINING, _node_for_good, fetching=True),
+    "fetching from a drained node": Moment(CoordinatorState.TRAINING, _drain, fetching=True),
+    "finishing": Moment(CoordinatorState.FINISHING),
+    "ending": Moment(CoordinatorState.ENDING, _cancel, JobState.CANCELLED),
+    "saving": Moment(CoordinatorState.SAVING, _suspend),
+    "closing": Moment(CoordinatorState.CLOSING),
+    "closing, failed": Moment(CoordinatorState.CLOSING, _fails("bug"), JobState.FAILED),
+    "ended": Moment(CoordinatorState.ENDED),
+    "ended, failed": Moment(CoordinatorState.ENDED, _fails("bug"), JobState.FAILED),
+    "ended, cancelled": Moment(CoordinatorState.ENDED, _cancel, JobState.CANCELLED),
+    "saving, failed": Moment(CoordinatorState.SAVING, _fails("bug"), JobState.FAILED),
 }
 FAULTS = {
     "none": Fault(lambda scene, group: None),
@@ -207,7 +211,7 @@ FAULTS = {
 
 
 def test_every_state_has_its_moment() -> None:
-    assert {moment.stage for moment in MOMENTS.values()} == set(Stage)
+    assert {moment.stage for moment in MOMENTS.values()} == set(CoordinatorState)
 
 
 REGRESSIONS = {("finishing", "node")}
@@ -262,7 +266,7 @@ def _to_the_end(scene: Scene) -> Job:
             for end in scene.calm:
                 end()
             scene.calm, calm_at = [], None
-        trains = calm_at is None and any(group.group.stage is Stage.TRAINING for group in run.cluster.groups.values())
+        trains = calm_at is None and any(group.group.stage is CoordinatorState.TRAINING for group in run.cluster.groups.values())
         if trains and trained and scene.now < turned_at + QUIET_S:
             continue
         run.turn()

@@ -7,7 +7,7 @@ import pytest
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.scenarios import training, until
-from workers.agent.coordinator_state import Kept
+from workers.agent.coordinator_state import CoordinatorBackup
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +34,7 @@ def test_the_job_keeps_its_progress(run: Run, monkeypatch: pytest.MonkeyPatch, k
     for agent in group.agents:
         stamp = agent.kept.stamp
         agent.vanishes(run.clock.at)
-        agent.kept = Kept(stamp=stamp) if has_stamp else Kept()
+        agent.kept = CoordinatorBackup(stamp=stamp) if has_stamp else CoordinatorBackup()
     until(run, lambda: run.job(job_id).checkpoint_step == 100)
     after, successor = run.job(job_id), run.cluster.groups[job_id, run.job(job_id).attempt].group
     assert (successor.restore.step, after.attempt, after.generation) == (80, attempt, before.generation + 1)

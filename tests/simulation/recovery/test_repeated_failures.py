@@ -11,8 +11,8 @@ from orchestrator.core.model.states import JobState
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import run, training, trains_again, until
 from workers.policy import restart
-from workers.policy.model.causes import Cause
-from workers.policy.recovery.on_failure import launch_timeout
+from workers.policy.model.causes import FailureCause
+from workers.policy.recovery.on_failure import launch_timeout_verdict
 
 __all__ = ["run"]
 pytestmark = pytest.mark.slow
@@ -29,7 +29,9 @@ def test_a_job_that_gains_steps_outlasts_its_budgets(run: Run) -> None:
 def test_a_long_outage_frees_the_nodes_and_loses_no_step(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     group, (job_id,) = training(run), run.jobs
     with monkeypatch.context() as outage:
-        outage.setattr(restart, "disturbance", lambda group, seen, now: replace(launch_timeout(now), cause=Cause.NETWORK))
+        outage.setattr(
+            restart, "find_node_failure", lambda group, seen, now: replace(launch_timeout_verdict(now), cause=FailureCause.NETWORK)
+        )
         pauses = []
         for attempt in range(1, 11):
             run.clock.at = run.job(job_id).turn.retry_at or run.clock.at

@@ -7,24 +7,24 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.lifecycle.inactive_jobs import run_limit
+from orchestrator.core.lifecycle.inactive_jobs import run_deadline
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.states import JobState
-from orchestrator.core.model.workloads import Rules
-from orchestrator.core.spec.errors import InvalidSpec
+from orchestrator.core.model.workloads import SchedulerConfig
+from orchestrator.core.spec.errors import InvalidSpecError
 from orchestrator.core.spec.job_spec import JobSpec
 from tests.simulation.driver import ENDLESS, Run
 from tests.simulation.group import SimGroup
 from tests.simulation.scenarios import submit, training, trains_again, until
-from workers.policy.model.group import Stage
+from workers.policy.model.group import CoordinatorState
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
 def run() -> Iterator[Run]:
-    run = Run(seed=1, nodes=2, cuts_off=True, rules=Rules(min_run_s=5.0))
+    run = Run(seed=1, nodes=2, cuts_off=True, rules=SchedulerConfig(min_run_s=5.0))
     run.dice.faults = False
     yield run
     run.engine.dispose()
@@ -109,7 +109,7 @@ def test_the_victim_stays_if_the_other_job_is_cancelled_in_time(run: Run) -> Non
 def test_the_users_request_wins_over_a_preemption(run: Run, verb: str, state: JobState) -> None:
     group = training(run, nodes=2)
     submit(run, nodes=1, priority=90)
-    until(run, lambda: group.group.stage is Stage.SAVING or group.group.generation.move)
+    until(run, lambda: group.group.stage is CoordinatorState.SAVING or group.group.generation.move)
     getattr(run.service, verb)(run.jobs[0])
     until(run, lambda: job(run, 0).state is state and job(run, 1).state is JobState.RUNNING)
 
@@ -127,12 +127,12 @@ def test_the_wait_of_a_victim_is_not_run_time(run: Run) -> None:
     spec = {"name": "a", "framework": "plain", "command": ["train", str(ENDLESS)], "resources": {"nodes": 2, "cpus_per_node": 4}}
     run.submit(spec | {"timeouts": {"run_hours": 0.05}})
     until(run, lambda: job(run, 0).preemptible)
-    limit = run_limit(job(run, 0)) or 0.0
+    limit = run_deadline(job(run, 0)) or 0.0
     submit(run, nodes=1, priority=90)
     until(run, lambda: run.clock.now() > limit + 30)
     run.service.cancel(run.jobs[1])
     until(run, lambda: job(run, 0).state is JobState.RUNNING)
-    assert (run_limit(job(run, 0)) or 0.0) > run.clock.now() + 60
+    assert (run_deadline(job(run, 0)) or 0.0) > run.clock.now() + 60
 
 
 def test_an_elastic_victim_shrinks_and_grows_back(run: Run) -> None:
@@ -233,7 +233,7 @@ def test_a_plan_names_the_quota_the_victim_and_the_start_and_the_owner_gets_it(g
     ],
 )
 def test_what_can_never_run_is_refused_at_submit(gpus: Run, spec: JobSpec, field: str, part: str) -> None:
-    with pytest.raises(InvalidSpec) as refused:
+    with pytest.raises(InvalidSpecError) as refused:
         gpus.submission.submit(spec, None, "")
     assert [(problem.field, part in problem.message) for problem in refused.value.problems] == [(field, True)]
 
@@ -241,7 +241,7 @@ def test_what_can_never_run_is_refused_at_submit(gpus: Run, spec: JobSpec, field
 def test_a_job_that_waits_for_a_replacement_saves_before_its_other_node_goes(run: Run) -> None:
     group = training(run, nodes=2)
     run.cluster.down = {"node0"}
-    until(run, lambda: group.group.stage is Stage.REPLACING)
+    until(run, lambda: group.group.stage is CoordinatorState.REPLACING)
     run.cluster.draining, run.cluster.deadlines = {"node1"}, {"node1": (deadline := run.clock.now() + 120)}
     until(run, lambda: job(run, 0).state is JobState.PENDING)
     assert run.clock.now() < deadline
@@ -249,7 +249,7 @@ def test_a_job_that_waits_for_a_replacement_saves_before_its_other_node_goes(run
 
 
 def test_a_drain_does_not_let_a_job_grow_beyond_its_limit() -> None:
-    run = Run(seed=1, nodes=5, cuts_off=True, rules=Rules(min_run_s=5.0))
+    run = Run(seed=1, nodes=5, cuts_off=True, rules=SchedulerConfig(min_run_s=5.0))
     run.dice.faults, run.cluster.labels = False, {node: {"gpu_type": "H100"} for node in run.cluster.node_ids}
     run.store.projects.save(Project("a", {"any": 4}, limit=4), ())
     group = training(run, "elastic", project="a", gpus_per_node=4, nodes=4, min_nodes=1, preemptible=False)

@@ -10,11 +10,11 @@ import pytest
 
 from benchmarks.busy_queue import NOW, full_cluster
 from orchestrator.core.model.cost_limits import CostLimit
-from orchestrator.core.model.entities import Chain, GroupView, Parent, Presence, Wish, World
-from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.model.entities import AwaitedJob, ClusterView, GroupPresence, GroupView, JobDependencies, Wish
+from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.core.placement import unchanged_jobs
 from orchestrator.core.placement.unchanged_jobs import RestingJobs
-from orchestrator.core.plan import plan
+from orchestrator.core.plan import plan_jobs
 from tests.orchestrator.make import ROOTS, SILENT, job, spec
 from tests.simulation.checks import Violation
 from tests.simulation.shortcuts import checked_plan
@@ -23,17 +23,17 @@ from workers.contract.messages import Grant, GroupPhase
 SET, PARENT = "job-ssssssssssss", "job-pppppppppppp"
 
 
-def crowd(seed: int) -> World:
+def crowd(seed: int) -> ClusterView:
     world = full_cluster(5, 14, quotas=seed % 3 > 0)
     jobs = [replace(one, member_of=SET * (n % 4 == 0), created_at=NOW - 800 + 40 * n) for n, one in enumerate(world.jobs)]
-    jobs[-1] = replace(jobs[-1], spec=spec(after=[{"job": PARENT}]), chain=Chain((PARENT,)))
-    jobs[-2] = replace(jobs[-2], desired=Desired.SUSPEND)
+    jobs[-1] = replace(jobs[-1], spec=spec(after=[{"job": PARENT}]), chain=JobDependencies((PARENT,)))
+    jobs[-2] = replace(jobs[-2], desired=DesiredJobState.SUSPEND)
     jobs[-3] = replace(jobs[-3], turn=replace(jobs[-3].turn, retry_at=NOW + 100))
     rules = replace(world.rules, order="least_run_time" if seed % 2 else "fifo", max_wait_s=2000.0)
-    return replace(world, jobs=tuple(jobs), rules=rules, sets={SET: job(id=SET)}, parents={PARENT: Parent("first", JobState.RUNNING)})
+    return replace(world, jobs=tuple(jobs), rules=rules, sets={SET: job(id=SET)}, parents={PARENT: AwaitedJob("first", JobState.RUNNING)})
 
 
-def disturb(world: World, dice: Random, now: float) -> dict[str, Any]:
+def disturb(world: ClusterView, dice: Random, now: float) -> dict[str, Any]:
     """Return fields of the world that change for a while."""
     one, limit, rules = dice.choice(world.jobs), replace(CostLimit(5).in_month(now), reached=True), world.rules
     first, *others = world.nodes or ()
@@ -45,13 +45,13 @@ def disturb(world: World, dice: Random, now: float) -> dict[str, Any]:
         {"nodes": replace(view.report.nodes, draining=frozenset({0}))},
     ]  # fmt: skip
     choices: list[dict[str, Any]] = [
-        {"sets": {SET: job(id=SET, desired=Desired.SUSPEND)}},
+        {"sets": {SET: job(id=SET, desired=DesiredJobState.SUSPEND)}},
         {"sets": {SET: job(id=SET, cost_limit=limit)}},
         {"rules": replace(rules, projects={**rules.projects, one.project: replace(rules.project(one.project), cost_limit=limit)})},
         {"rules": replace(rules, sets_run_s={SET: 5000.0})},
-        {"parents": dice.choice([{}, {PARENT: Parent("first", JobState.SUCCEEDED)}])},
+        {"parents": dice.choice([{}, {PARENT: AwaitedJob("first", JobState.SUCCEEDED)}])},
         {"jobs": tuple(other for other in world.jobs if other is not one)},
-        {"jobs": tuple(replace(one, desired=Desired.SUSPEND) if other is one else other for other in world.jobs)},
+        {"jobs": tuple(replace(one, desired=DesiredJobState.SUSPEND) if other is one else other for other in world.jobs)},
         {"locked": {one.id: "no key"}},
         {"orphaned_groups": frozenset({(one.id, 7)})},
         {"nodes": dice.choice([None, tuple(others), (replace(first, outdated=True), *others)])},
@@ -64,11 +64,11 @@ def disturb(world: World, dice: Random, now: float) -> dict[str, Any]:
     return dice.choice(choices)
 
 
-def run_passes(world: World, changes: dict[str, Any], now: float, memory: RestingJobs) -> World:
+def run_passes(world: ClusterView, changes: dict[str, Any], now: float, memory: RestingJobs) -> ClusterView:
     for _ in range(3):
         saved = {step.job.id: step for step in checked_plan(replace(world, **changes), now, ROOTS, memory).steps if step.changed}
         attempts = world.attempts | {job_id: step.attempt for job_id, step in saved.items() if step.attempt}
-        groups = {(one.job_id, one.number): GroupView(Presence.UNKNOWN) for one in attempts.values()} | world.groups
+        groups = {(one.job_id, one.number): GroupView(GroupPresence.UNKNOWN) for one in attempts.values()} | world.groups
         jobs = tuple(saved[one.id].job if one.id in saved else one for one in world.jobs)
         world = replace(world, jobs=jobs, attempts=attempts, groups=groups)
     return world
@@ -103,7 +103,7 @@ def test_a_forgotten_input_is_found(name: str, result: object, monkeypatch: pyte
 def test_queued_suspended_and_awaiting_jobs_are_not_decided_again() -> None:
     memory = RestingJobs()
     world = run_passes(crowd(0), {}, NOW, memory)
-    decided = {step.job.id for step in plan(world, NOW + 1, ROOTS, resting=memory).steps}
+    decided = {step.job.id for step in plan_jobs(world, NOW + 1, ROOTS, resting=memory).steps}
     assert decided == {one.id for one in world.jobs if one.attempt or one.turn.retry_at}
     assert memory.steady.keys() == world.attempts.keys()
 
@@ -120,6 +120,6 @@ def test_an_error_in_the_choice_of_copy_holders_stops_no_job() -> None:
     assert view.report is not None
     assert view.report.nodes is not None
     world.groups[key] = replace(view, report=replace(view.report, nodes=replace(view.report.nodes, copy_bytes=10**400)))
-    decided = plan(world, NOW, ROOTS)
+    decided = plan_jobs(world, NOW, ROOTS)
     assert "cannot choose copy holders" in decided.broken[""]
     assert len(decided.steps) == len(world.jobs)

@@ -9,8 +9,8 @@ import pytest
 
 from tests.workers.local_agents import NO_SECRETS, Led, led_spec
 from workers.agent import leader
-from workers.contract.agent_messages import Fetch
-from workers.contract.orders import Close, FetchParts
+from workers.contract.agent_messages import FetchPlan
+from workers.contract.orders import CloseAgent, FetchParts
 from workers.policy.model.actions import StageCheckpoint
 
 
@@ -18,12 +18,12 @@ def test_a_late_order_recreates_nothing(tmp_path: Path) -> None:
     async def run() -> None:
         led = Led(led_spec(tmp_path), NO_SECRETS)
         (agent,) = led.agents
-        await agent.apply(1, Close())
+        await agent.apply(1, CloseAgent())
         with pytest.raises(RuntimeError, match="starts nothing any more"):
             await agent.apply(1, StageCheckpoint(str(tmp_path / "c")))
-        await agent.apply(1, FetchParts(3, (Fetch(0, (), ()),)))
+        await agent.apply(1, FetchParts(3, (FetchPlan(0, (), ()),)))
         assert not agent.context.shm.exists()
-        assert await agent.apply(1, Close()) == []  # may be asked for again
+        assert await agent.apply(1, CloseAgent()) == []  # may be asked for again
 
     asyncio.run(run())
 

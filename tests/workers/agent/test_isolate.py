@@ -16,7 +16,7 @@ from cryptography import x509
 
 from tests.users import NOBODY, needs_root, readable_python
 from tests.workers.make import spec
-from workers.agent.isolation import isolate
+from workers.agent.isolation import isolate_process
 from workers.preparation import cache
 from workers.system import memory_limits, processes, ray_tls
 from workers.system.private_files import make_private
@@ -31,7 +31,7 @@ from workers.agent import isolation
 from workers.contract.group_spec import UnixUser
 isolation.STORAGE_PAUSES_S = (0,)
 isolation.CODE_FOLDERS += tuple(map(pathlib.Path, os.environ.get("MORE_CODE", "").split()))
-found = isolation.isolate(spec(unix_user=UnixUser("ks-vision", True, {UID}), storage_url=sys.argv[1]), *sys.argv[2:])
+found = isolation.isolate_process(spec(unix_user=UnixUser("ks-vision", True, {UID}), storage_url=sys.argv[1]), *sys.argv[2:])
 path = os.environ["RAY_TLS_SERVER_CERT"]
 tls = dict(pem=os.access(path, os.R_OK) and open(path).read(), is_writable=os.access(path, os.W_OK))
 print(json.dumps(vars(found) | tls | dict(uid=os.getuid(), logins=os.environ["AWS_CONFIG_FILE"]), default=str))
@@ -44,8 +44,8 @@ def public() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         os.chmod(folder, 0o1777)
         yield Path(folder)
-    for cgroup in filter(None, (memory_limits.existing().get(MARK), memory_limits.warm_cgroups().get(UID))):
-        memory_limits.remove(cgroup)
+    for cgroup in filter(None, (memory_limits.list_job_cgroups().get(MARK), memory_limits.warm_cgroups().get(UID))):
+        memory_limits.remove_cgroup(cgroup)
 
 
 def run_isolate(public: Path, *mark: str, storage: str = "job", **settings: str) -> Any:
@@ -53,7 +53,7 @@ def run_isolate(public: Path, *mark: str, storage: str = "job", **settings: str)
     env = os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "token", "TMPDIR": str(public)}
     env |= {cache.ROOT: f"{public}/cache", processes.SHM_ROOT: f"{public}/shm", processes.TMP_ROOT: f"{public}/tmp"}
     machine_pem = ray_tls.write_pem(public / "machine.pem", ray_tls.issue_pem("token", ["127.0.0.1"]))
-    env |= ray_tls.variables_for(machine_pem) | settings
+    env |= ray_tls.tls_variables(machine_pem) | settings
     command = [*readable_python(public / "empty"), sys.executable, "-c", ISOLATES, str(public / storage), *mark]
     return json.loads(subprocess.check_output(command, env=env, cwd=Path(__file__).parents[3]))
 
@@ -95,7 +95,7 @@ def test_an_agent_gets_its_folders_back_and_deletes_nothing(public: Path) -> Non
 def test_root_gets_its_folder_back_before_its_agent_reads_a_state_there(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "SHM", plant(public / "keepstep-0"))
     monkeypatch.setattr(processes, "TMP", public / "tmp")
-    isolate(spec(), MARK)
+    isolate_process(spec(), MARK)
     assert_private(processes.SHM, 0)
 
 

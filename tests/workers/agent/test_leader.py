@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from workers.agent import leader as leading
-from workers.agent.leader import Leader
+from workers.agent.leader import LeaderTracker
 from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK
 from workers.system.ray_settings import RAYLET_PID
 
@@ -23,12 +23,12 @@ def test_only_a_node_of_another_machine_can_be_cut_off(monkeypatch: pytest.Monke
     async def busy(*_: object, limit_s: float) -> None:
         raise TimeoutError
 
-    monkeypatch.setattr(leading, "in_thread", busy)
+    monkeypatch.setattr(leading, "run_in_thread", busy)
     monkeypatch.setattr(leading, "CHECK_INTERVAL_S", 0.001)
     monkeypatch.setattr(leading, "RAY_PAUSE_S", 0.001)
 
     async def run() -> bool:
-        leader = Leader("n0")
+        leader = LeaderTracker("n0")
         later = leading.seconds_since_boot() + leading.CUT_OFF_S + 1
         monkeypatch.setattr(leading, "seconds_since_boot", lambda: later)
         try:
@@ -45,7 +45,7 @@ def test_an_agent_ends_with_a_raylet_that_is_not_its_parent(monkeypatch: pytest.
     monkeypatch.setattr(leading, "CHECK_INTERVAL_S", 0.001)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as raylet:
         monkeypatch.setenv(RAYLET_PID, str(raylet.pid))
-        leader = Leader("n0")
+        leader = LeaderTracker("n0")
         with pytest.raises(TimeoutError):
             asyncio.run(asyncio.wait_for(leader.lost(), 0.02))
         raylet.kill()

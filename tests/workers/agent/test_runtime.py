@@ -14,9 +14,9 @@ import xxhash
 import keepstep
 from tests.workers.local_ranks import ranked
 from workers.agent.state.restore_tester import RestoreTester
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.launchers.warm_launchers import WarmLauncher
-from workers.preparation.runtime import Runtime
+from workers.preparation.runtime import PreparedRuntime
 
 pytestmark = pytest.mark.slow
 
@@ -33,17 +33,17 @@ time.sleep(300)
 
 
 @pytest.fixture
-def runtime(tmp_path: Path) -> Runtime:
+def runtime(tmp_path: Path) -> PreparedRuntime:
     venv.create(tmp_path / "venv", symlinks=True)
     (packages,) = tmp_path.glob("venv/lib/python*/site-packages")
     for folder in (Path(module.__file__).parent for module in (keepstep, numpy, xxhash)):
         (packages / folder.name).symlink_to(folder)
-    return Runtime(("sh", "-c", 'umask 037; exec "$@"', "sh"), str(tmp_path / "venv/bin/python"), {"OF_RUNTIME": "yes"})
+    return PreparedRuntime(("sh", "-c", 'umask 037; exec "$@"', "sh"), str(tmp_path / "venv/bin/python"), {"OF_RUNTIME": "yes"})
 
 
 @pytest.mark.parametrize("forks", [False, True], ids=["cold", "warm"])
 def test_a_job_trains_and_tests_its_checkpoint_without_the_server(
-    tmp_path: Path, runtime: Runtime, forks: bool, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, runtime: PreparedRuntime, forks: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("PYTHONPATH", raising=False)
     warm = WarmLauncher(tmp_path / "warm", "plain", runtime)
@@ -54,7 +54,7 @@ def test_a_job_trains_and_tests_its_checkpoint_without_the_server(
             assert node.ranks.living, node.log(0)
             assert json.loads(node.log(0).splitlines()[-1]) == [runtime.python, runtime.python, "yes", 0o037, [], forks]
             storage = str(tmp_path / "saved")
-            saved = commit(storage, "job", 1, 0, 1, 1, [write_share(node.shm, storage, 1, 1, 0, 0, 1, [0])], 1.0, 2.0)
+            saved = commit_checkpoint(storage, "job", 1, 0, 1, 1, [write_share(node.shm, storage, 1, 1, 0, 0, 1, [0])], 1.0, 2.0)
             result = await RestoreTester(node.shm).run(saved.url, 1, [0], 1)
             assert (result.problem, result.compared) == (None, True)
 

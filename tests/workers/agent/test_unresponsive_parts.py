@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.system.process_tree import os_state
+from keepstep.system.process_tree import read_process_state
 from tests.workers.local_ranks import ranked
 from tests.workers.make import NOW, ended, group, look, rank, short, spec, status
 from workers.agent.coordinator_state import StateKeeper
@@ -19,11 +19,11 @@ from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import FailureClass, Outcome
 from workers.contract.secrets import Secrets
-from workers.policy.model.group import Stage
+from workers.policy.model.group import CoordinatorState
 from workers.policy.model.saved_group import SavedGroup
 from workers.policy.restart import FILES_S, decide_group
 from workers.policy.shutdown import STOP_LIMIT_S
-from workers.preparation.working_dir import missing
+from workers.preparation.working_dir import find_missing_files
 
 SLEEPS = "import time\ntime.sleep(600)\n"
 
@@ -39,7 +39,7 @@ def test_a_launcher_that_does_not_answer_is_ended_with_its_ranks(tmp_path: Path,
             assert await one.ranks.stop(0) == []
             assert not one.ranks.living
             assert not one.launcher.is_alive
-            return [pid for pid in pids if os_state(pid) not in (None, "Z")]
+            return [pid for pid in pids if read_process_state(pid) not in (None, "Z")]
 
     assert asyncio.run(run()) == []
 
@@ -73,7 +73,7 @@ def test_an_exception_with_undecodable_bytes_is_saved_and_reported(tmp_path: Pat
             (report,) = await one.all_ended()
             assert report.error is not None
             keeper = StateKeeper(one.shm)
-            keeper.update(SavedGroup(1, 1, group(Stage.STOPPING, ranks=(report,))))
+            keeper.update(SavedGroup(1, 1, group(CoordinatorState.STOPPING, ranks=(report,))))
             keeper.write()
             kept = StateKeeper(one.shm).kept.state
             assert kept is not None
@@ -83,23 +83,23 @@ def test_an_exception_with_undecodable_bytes_is_saved_and_reported(tmp_path: Pat
     assert asyncio.run(run()) == "caf\\udce9.txt"
 
 
-@pytest.mark.parametrize("stage", [Stage.STOPPING, Stage.LOCATING, Stage.CLOSING])
-def test_an_agent_that_answers_and_never_ends_its_ranks_is_given_up(stage: Stage) -> None:
-    before = group(stage, outcome=Outcome.FAILED if stage is Stage.CLOSING else None)
+@pytest.mark.parametrize("stage", [CoordinatorState.STOPPING, CoordinatorState.LOCATING, CoordinatorState.CLOSING])
+def test_an_agent_that_answers_and_never_ends_its_ranks_is_given_up(stage: CoordinatorState) -> None:
+    before = group(stage, outcome=Outcome.FAILED if stage is CoordinatorState.CLOSING else None)
     seen = look(status(0), status(1, rank(1), stopped=False))
     assert short(decide_group(before, seen, before.since + STOP_LIMIT_S))[0] is stage
     after = decide_group(before, seen, before.since + STOP_LIMIT_S + 1).group
-    if stage is Stage.CLOSING:
-        assert (after.stage, after.result.outcome) == (Stage.ENDED, Outcome.FAILED)
+    if stage is CoordinatorState.CLOSING:
+        assert (after.stage, after.result.outcome) == (CoordinatorState.ENDED, Outcome.FAILED)
     else:
-        assert (after.stage, after.result.outcome, after.result.reason) == (Stage.CLOSING, Outcome.LOST, "ProcessesStuck")
+        assert (after.stage, after.result.outcome, after.result.reason) == (CoordinatorState.CLOSING, Outcome.LOST, "ProcessesStuck")
 
 
 def test_files_that_storage_cannot_check_are_not_the_scripts_fault() -> None:
     given = spec(files=("out.pt",))
     left = [ended(n, 0, NOW) for n in (0, 1)]
     seen = look(*(status(n, report) for n, report in enumerate(left)))
-    before = group(Stage.TRAINING, given=given, training=True, started_at=NOW - 15)
+    before = group(CoordinatorState.TRAINING, given=given, training=True, started_at=NOW - 15)
     assert short(decide_group(before, seen, NOW + FILES_S))[2] == "LookingForFiles"
     decision = decide_group(before, seen, NOW + FILES_S + 1)
     (incident,) = decision.group.history.incidents
@@ -109,7 +109,7 @@ def test_files_that_storage_cannot_check_are_not_the_scripts_fault() -> None:
 
 def test_a_file_that_cannot_be_looked_for_is_missing(tmp_path: Path) -> None:
     (tmp_path / "there").touch()
-    assert missing(tmp_path, ("there", "x" * 300, "there/below", "no\0name")) == ("x" * 300, "there/below", "no\0name")
+    assert find_missing_files(tmp_path, ("there", "x" * 300, "there/below", "no\0name")) == ("x" * 300, "there/below", "no\0name")
 
 
 def test_a_new_agent_frees_what_a_killed_one_had_staged(tmp_path: Path) -> None:

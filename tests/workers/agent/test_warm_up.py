@@ -21,7 +21,7 @@ from tests.workers.preparation.index import wheel
 from workers.agent import warm_up
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import cache
-from workers.preparation.context import CannotPrepare, Preparation
+from workers.preparation.context import CannotPrepare, PreparationContext
 from workers.preparation.node import prepare_node
 from workers.system.processes import leftover_groups
 
@@ -43,7 +43,7 @@ def test_only_the_runtime_stays_after_a_kill(tmp_path: Path, monkeypatch: pytest
     (storage := tmp_path / "job").mkdir()
     runtime = RuntimeSpec(packages=(f"./{name}",), inherit=True)
     job = spec(1, framework="plain", runtime=runtime, bundle_url=bundle.filename, storage_url=str(storage))
-    first = Preparation(job, "first", tmp_path, dict(os.environ), {}, lambda: None)
+    first = PreparationContext(job, "first", tmp_path, dict(os.environ), {}, lambda: None)
     python = Path(prepare_node(first, is_first=True).python)
     first.close()
     cache.set_writable(python.parents[2], True)

@@ -10,14 +10,14 @@ import pytest
 from keepstep.snapshot.formats.checkpoint_format import FOLDER, MANIFEST, NodeShare, folder_name
 from tests.workers.make import rank, spec, status
 from workers.checkpoint import catalog
-from workers.checkpoint.writer import commit
-from workers.contract.agent_messages import AgentStatus, CheckpointFound
+from workers.checkpoint.writer import commit_checkpoint
+from workers.contract.agent_messages import AgentStatus, CatalogEntry
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord
 from workers.coordinator.checkpoint_listing import read_catalog
-from workers.policy.checkpoints.schedule import common_pin
+from workers.policy.checkpoints.schedule import find_common_pin
 from workers.storage.folders import LocalFolder
-from workers.storage.owner import OWNER, Fenced, FolderOwner, claim, read_owner
+from workers.storage.owner import OWNER, Fenced, FolderOwner, claim_ownership, read_owner
 
 
 def node(index: int, pinned: dict[int, int], step: int = 50) -> AgentStatus:
@@ -41,7 +41,7 @@ def node(index: int, pinned: dict[int, int], step: int = 50) -> AgentStatus:
     ],
 )
 def test_common_pin(statuses: list[AgentStatus], ready: int | None, stale: set[int]) -> None:
-    assert common_pin(statuses, 2) == (ready, stale)
+    assert find_common_pin(statuses, 2) == (ready, stale)
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def given(tmp_path: Path) -> GroupSpec:
 def write(given: GroupSpec, step: int, attempt: int = 3, generation: int = 4) -> CheckpointRecord:
     """A whole checkpoint, of a state without arrays."""
     share = NodeShare(0, 1, [0], [], "")
-    return commit(given.storage_url, given.job_id, attempt, generation, step, 1, [share], 1.0, 2.0)
+    return commit_checkpoint(given.storage_url, given.job_id, attempt, generation, step, 1, [share], 1.0, 2.0)
 
 
 def tear(given: GroupSpec, step: int, attempt: int = 3, generation: int = 4) -> Path:
@@ -71,11 +71,11 @@ def damage(record: CheckpointRecord) -> None:
     manifest.write_bytes(data)
 
 
-def found_in(given: GroupSpec) -> tuple[CheckpointFound, ...]:
+def found_in(given: GroupSpec) -> tuple[CatalogEntry, ...]:
     return read_catalog(given, -1)[0]
 
 
-def short(found: tuple[CheckpointFound, ...]) -> list[tuple[int, bool]]:
+def short(found: tuple[CatalogEntry, ...]) -> list[tuple[int, bool]]:
     return [(c.step, c.problem is None) for c in found]
 
 
@@ -94,7 +94,7 @@ def test_beside_a_whole_one_it_is_passed_over(given: GroupSpec) -> None:
     record = write(given, 10)
     ours, older = tear(given, 20, generation=3), tear(given, 20, attempt=2)
     assert short(found_in(given)) == [(10, True), (20, False), (20, False)]  # reported once, as skipped
-    assert found_in(given) == (CheckpointFound(record.url, 10, world_size=1),)
+    assert found_in(given) == (CatalogEntry(record.url, 10, world_size=1),)
     assert (ours.exists(), older.exists()) == (False, False)
 
 
@@ -146,7 +146,7 @@ def test_a_renamed_folder_is_not_taken(given: GroupSpec) -> None:
 
 
 def test_the_folder_of_another_job_is_refused(given: GroupSpec) -> None:
-    claim(given.storage_url, FolderOwner("job-y", 9, 9))
+    claim_ownership(given.storage_url, FolderOwner("job-y", 9, 9))
     with pytest.raises(Fenced, match="belongs to job job-y, not to job-x; each job needs its own folder: choose another"):
         read_catalog(given, -1)
     assert read_owner(given.storage_url) == FolderOwner("job-y", 9, 9)
@@ -156,7 +156,7 @@ def test_the_folder_of_another_job_is_refused(given: GroupSpec) -> None:
 def test_an_owner_that_cannot_be_understood_counts_as_none(given: GroupSpec, text: str) -> None:
     (Path(given.storage_url) / OWNER).write_text(text)
     assert read_owner(given.storage_url) is None
-    claim(given.storage_url, FolderOwner("job-x", 3, 4))
+    claim_ownership(given.storage_url, FolderOwner("job-x", 3, 4))
     assert read_owner(given.storage_url) == FolderOwner("job-x", 3, 4)
 
 
@@ -176,10 +176,10 @@ def test_a_pin_during_pruning_holds_or_is_refused(given: GroupSpec, monkeypatch:
 
     def pin_first(*args: Any, **options: Any) -> Any:
         monkeypatch.setattr(LocalFolder, before, method)
-        answers.append(catalog.pin(url))
+        answers.append(catalog.pin_checkpoint(url))
         return method(*args, **options)
 
     monkeypatch.setattr(LocalFolder, before, pin_first)
-    assert catalog.remove(url) != is_pinned
+    assert catalog.remove_checkpoint(url) != is_pinned
     assert answers == [is_pinned]
     assert Path(url, MANIFEST).exists() == is_pinned

@@ -16,22 +16,22 @@ import pytest
 
 from keepstep.protocol.report import Source
 from keepstep.snapshot.formats.checkpoint_format import FOLDER, folder_name
-from keepstep.snapshot.formats.slots import Part
+from keepstep.snapshot.formats.slots import SectionKind
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import flip_in_slot
 from tests.workers.local_agents import SCRIPT, Led, led, led_spec
 from tests.workers.make import change_group
-from workers.checkpoint.catalog import catalog, pin, verify
+from workers.checkpoint.catalog import list_checkpoints, pin_checkpoint, verify_checkpoint
 from workers.checkpoint.damage import corrupt_byte
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.orders import WriteShare
 from workers.coordinator import checkpoint_commit
 from workers.coordinator.checkpoint_listing import read_catalog
 from workers.policy.checkpoints import schedule
-from workers.policy.checkpoints.schedule import save_progress
+from workers.policy.checkpoints.schedule import sum_save_progress
 from workers.policy.model.group_state import EndRequest
 from workers.storage import folders as stored
-from workers.storage.owner import FolderOwner, claim, read_owner
+from workers.storage.owner import FolderOwner, claim_ownership, read_owner
 
 pytestmark = pytest.mark.slow
 
@@ -56,9 +56,9 @@ def test_a_checkpoint_is_committed_tried_and_checked(tmp_path: Path) -> None:
             assert "identical to the snapshot" in tried
             assert group.group.stored.checks
             assert {c.problem for c in group.group.stored.checks} == {None}
-            assert 2 <= len(catalog(str(tmp_path))) <= 4
+            assert 2 <= len(list_checkpoints(str(tmp_path))) <= 4
             assert not group.group.stored.damaged
-            await group.until(lambda: save_progress(group.seen().agents) is None)
+            await group.until(lambda: sum_save_progress(group.seen().agents) is None)
             assert read_owner(str(tmp_path)) == FolderOwner(group.spec.job_id, 1, 0)
 
     asyncio.run(run())
@@ -70,9 +70,9 @@ def test_a_pinned_one_outlives_retention(tmp_path: Path) -> None:
             await group.launch()
             await group.until(lambda: group.group.stored.checkpoints)
             first = group.group.stored.checkpoints[0]
-            assert pin(first.url)
+            assert pin_checkpoint(first.url)
             await group.until(lambda: len(group.group.stored.checkpoints) >= 6 and group.group.stored.pruned)
-            assert first.url in [c.url for c in catalog(str(tmp_path))]
+            assert first.url in [c.url for c in list_checkpoints(str(tmp_path))]
             assert first.url not in group.group.stored.pruned
 
     asyncio.run(run())
@@ -114,7 +114,7 @@ def test_the_one_that_is_being_restored_outlives_retention(tmp_path: Path) -> No
             restoring = RestoreOrder(Source.STORAGE, first.step, first.url)
             group.group = change_group(group.group, restore=restoring, training=False)
             await group.until(lambda: len(group.group.stored.checkpoints) >= 5 and group.group.stored.pruned)
-            assert first.url in [c.url for c in catalog(str(tmp_path))]
+            assert first.url in [c.url for c in list_checkpoints(str(tmp_path))]
             group.group = group.group.with_generation(training=True)
             await group.until(lambda: first.url in group.group.stored.pruned)
 
@@ -186,7 +186,7 @@ def test_storage_that_hangs_holds_up_neither_the_next_nor_the_end(tmp_path: Path
             await group.until(lambda: len(group.group.stored.checkpoints) >= 2)
             assert 20 not in [c.step for c in group.group.stored.checkpoints]
             await let_go(group, pipe)
-            assert [c.step for c in catalog(str(tmp_path)) if c.step == 20 and c.problem is None] == []
+            assert [c.step for c in list_checkpoints(str(tmp_path)) if c.step == 20 and c.problem is None] == []
 
     asyncio.run(run())
 
@@ -239,8 +239,8 @@ def test_the_final_save_is_in_storage(tmp_path: Path) -> None:
             await group.launch()
             await ended(group)
             assert await group.save_last() is None
-            (ref,) = catalog(str(tmp_path))
-            assert (ref.step, verify(ref.url)) == (30, None)
+            (ref,) = list_checkpoints(str(tmp_path))
+            assert (ref.step, verify_checkpoint(ref.url)) == (30, None)
 
     asyncio.run(run())
 
@@ -250,10 +250,10 @@ def test_a_bit_that_flips_in_the_last_snapshot_costs_one_step(tmp_path: Path) ->
         async with led(led_spec(tmp_path), ends_at(30)) as group:
             await group.launch()
             await ended(group)
-            flip_in_slot(group.agents[0].context.shm, 0, 30, Part.OWN, 200_000)
+            flip_in_slot(group.agents[0].context.shm, 0, 30, SectionKind.OWN, 200_000)
             assert await group.save_last() == "a snapshot of step 30 was damaged, so the newest checkpoint has step 29"
             assert group.heard("CheckpointFailed", "the snapshot of rank 0 at step 30 does not match its checksum")
-            assert [(ref.step, verify(ref.url)) for ref in catalog(str(tmp_path))] == [(29, None)]
+            assert [(ref.step, verify_checkpoint(ref.url)) for ref in list_checkpoints(str(tmp_path))] == [(29, None)]
 
     asyncio.run(run())
 
@@ -263,11 +263,11 @@ def test_a_replaced_attempt_commits_nothing(tmp_path: Path) -> None:
         async with led(led_spec(tmp_path, every_steps=20)) as group:
             await group.launch()
             await group.until(lambda: group.group.stored.checkpoints)
-            claim(str(tmp_path), FolderOwner(group.spec.job_id, 2, 1))
+            claim_ownership(str(tmp_path), FolderOwner(group.spec.job_id, 2, 1))
             before = len(group.group.stored.checkpoints)
             await group.until(lambda: group.heard("CheckpointFailed"))
             assert "attempt 1, generation 0 was replaced by attempt 2, generation 1" in group.heard("CheckpointFailed")[0]
-            assert len([c for c in catalog(str(tmp_path)) if c.problem is None]) <= before
+            assert len([c for c in list_checkpoints(str(tmp_path)) if c.problem is None]) <= before
 
     asyncio.run(run())
 
@@ -287,7 +287,7 @@ def test_the_drill_damages_for_real_and_is_found(tmp_path: Path) -> None:
             for _ in range(2):
                 await group.tasks.corrupt_newest(group.group.stored.damaged)
             await group.until(lambda: len(group.group.stored.damaged) == 3)
-            assert None not in [verify(url) for url in group.group.stored.damaged]
+            assert None not in [verify_checkpoint(url) for url in group.group.stored.damaged]
 
     asyncio.run(run())
 
@@ -300,7 +300,7 @@ def test_damaging_twice_does_not_repair(tmp_path: Path) -> None:
             url = group.group.stored.checkpoints[0].url
             for _ in range(3):
                 corrupt_byte(url)
-                assert verify(url) is not None
+                assert verify_checkpoint(url) is not None
 
     asyncio.run(run())
 
@@ -349,9 +349,9 @@ def test_a_disk_that_takes_no_more_costs_the_checkpoint_and_nothing_else(small: 
             assert expected in group.heard("CheckpointFailed")[-1]
             before = group.steps()
             await group.until(lambda: group.steps() > before + 5)
-            sound = [c for c in catalog(str(small)) if c.problem is None]
+            sound = [c for c in list_checkpoints(str(small)) if c.problem is None]
             assert sound
-            assert verify(sound[0].url) is None
+            assert verify_checkpoint(sound[0].url) is None
             assert not parts(small)
 
     try:

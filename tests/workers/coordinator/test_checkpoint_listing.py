@@ -12,40 +12,40 @@ import pytest
 from keepstep.reasons import Reason
 from tests.workers.make import GENERATION, NOW, group, spec
 from workers.checkpoint.catalog import CheckpointRef, mark_abandoned
-from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
+from workers.contract.agent_messages import CatalogEntry, CheckpointProblem, RestoreRejection
 from workers.contract.messages import CheckpointRecord, Origin, Outcome, RunEnded
 from workers.contract.protection import ProtectionState, Rollback
 from workers.coordinator import checkpoint_listing as listings
-from workers.coordinator.checkpoint_listing import Listing, read_catalog
-from workers.policy.accounting import timesheet
-from workers.policy.model.group import Group, Stage
+from workers.coordinator.checkpoint_listing import CatalogReader, read_catalog
+from workers.policy.accounting import build_timesheet
+from workers.policy.model.group import CoordinatorState, Group
 from workers.storage.owner import Fenced
 
-FOUND = (CheckpointFound("/c/30", 30),)
-ASKED = group(Stage.LOCATING, NOW)
+FOUND = (CatalogEntry("/c/30", 30),)
+ASKED = group(CoordinatorState.LOCATING, NOW)
 
 
 @pytest.mark.parametrize(
     ("meanwhile", "kept"),
     [
         pytest.param(ASKED, True, id="in time"),
-        pytest.param(group(Stage.TRAINING, NOW + 9, generation=GENERATION + 1), False, id="a generation trains, from memory"),
-        pytest.param(group(Stage.LOCATING, NOW + 99, generation=GENERATION + 1), False, id="a later recovery asks itself"),
-        pytest.param(group(Stage.LOCATING, NOW + 9), False, id="asked again, agents had gone"),
+        pytest.param(group(CoordinatorState.TRAINING, NOW + 9, generation=GENERATION + 1), False, id="a generation trains, from memory"),
+        pytest.param(group(CoordinatorState.LOCATING, NOW + 99, generation=GENERATION + 1), False, id="a later recovery asks itself"),
+        pytest.param(group(CoordinatorState.LOCATING, NOW + 9), False, id="asked again, agents had gone"),
     ],
 )
 @pytest.mark.parametrize("refused", [False, True])
 def test_a_stale_listing_is_dropped(monkeypatch: pytest.MonkeyPatch, meanwhile: Group, kept: bool, refused: bool) -> None:
     now = [ASKED]
 
-    def read(*asked: object) -> tuple[tuple[CheckpointFound, ...], int]:
+    def read(*asked: object) -> tuple[tuple[CatalogEntry, ...], int]:
         now[0] = meanwhile
         if refused:
             raise Fenced("generation 4 leads")
         return FOUND, 7
 
     monkeypatch.setattr(listings, "read_catalog", read)
-    listing = Listing(spec(), lambda: now[0])
+    listing = CatalogReader(spec(), lambda: now[0])
     asyncio.run(listing.read(NOW))
     assert listing.found == (FOUND if kept and not refused else None)
     assert listing.past_generation == (7 if kept and not refused else -1)
@@ -56,17 +56,17 @@ def test_an_heir_learns_of_a_rollback_that_abandoned_no_checkpoint(tmp_path: Pat
     (tmp_path / "checkpoints").mkdir()
     for generation in (9, 10):
         mark_abandoned(str(tmp_path), Rollback("replicas_differ", 1, generation, 20, 40))
-    listing = Listing(spec(storage_url=str(tmp_path), attempt=2, inherits=(1, 10)), lambda: ASKED)
+    listing = CatalogReader(spec(storage_url=str(tmp_path), attempt=2, inherits=(1, 10)), lambda: ASKED)
     asyncio.run(listing.read(NOW))
     assert (listing.found, listing.after_rollbacks) == ((), (1, 11))
 
 
 def test_the_listing_is_forgotten_once_ranks_run(tmp_path: Path) -> None:
     now = [ASKED]
-    listing = Listing(spec(storage_url=str(tmp_path)), lambda: now[0])
+    listing = CatalogReader(spec(storage_url=str(tmp_path)), lambda: now[0])
     asyncio.run(listing.read(NOW))
     assert listing.found == ()
-    for stage, found in ((Stage.STAGING, ()), (Stage.LOCATING, ()), (Stage.LAUNCHING, None)):
+    for stage, found in ((CoordinatorState.STAGING, ()), (CoordinatorState.LOCATING, ()), (CoordinatorState.LAUNCHING, None)):
         now[0] = replace(ASKED, stage=stage)
         listing.keep_up()
         assert listing.found == found
@@ -76,7 +76,7 @@ def test_unresponsive_storage_is_reported_and_asked_again(monkeypatch: pytest.Mo
     released = threading.Event()
     monkeypatch.setattr(listings, "read_catalog", lambda *asked: released.wait(20))
     monkeypatch.setattr(listings, "READ_S", 0.05)
-    listing = Listing(spec(), lambda: ASKED)
+    listing = CatalogReader(spec(), lambda: ASKED)
     asyncio.run(listing.read(NOW))
     released.set()
     assert listing.problem == "/storage/job-x did not respond within 0 s"
@@ -92,7 +92,7 @@ def test_a_retry_begins_with_what_another_job_has_left_until_it_has_its_own(tmp_
     Path(theirs).mkdir()
     name = "checkpoints/step-{:012d}.a{}.g{}"
     kept = {theirs: [ref(f"{theirs}/{name.format(*at)}", "job-p", *at) for at in ((20, 2, 5), (60, 1, 3), (40, 1, 3))]}
-    monkeypatch.setattr(listings, "catalog", lambda url: kept.get(url, []))
+    monkeypatch.setattr(listings, "list_checkpoints", lambda url: kept.get(url, []))
 
     def found(step: int, attempt: int, generation: int, protection: ProtectionState | None = None) -> list[int]:
         origin = Origin("job-p", f"{theirs}/{name.format(step, attempt, generation)}", step)
@@ -109,7 +109,7 @@ def test_a_retry_begins_with_what_another_job_has_left_until_it_has_its_own(tmp_
 def test_another_project_cannot_offer_a_later_step_than_the_chosen_one(monkeypatch: pytest.MonkeyPatch) -> None:
     places = ((20, 2, 5), (60, 1, 3), (10, 1, 3))
     refs = [ref("/job-p/checkpoints/step-{:012d}.a{}.g{}".format(*at), "job-p", *at) for at in places]
-    monkeypatch.setattr(listings, "catalog", lambda url: refs)
+    monkeypatch.setattr(listings, "list_checkpoints", lambda url: refs)
     origin = Origin("job-p", refs[0].url, 20, is_of_other_project=True)
     assert [found.step for found in listings.read_origin(origin)] == [20, 10]
 
@@ -117,34 +117,36 @@ def test_another_project_cannot_offer_a_later_step_than_the_chosen_one(monkeypat
 def test_what_another_job_has_written_is_not_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     given = spec(storage_url=str(tmp_path))
     refs = [ref(f"/c/{step}", job, step, 1, 0) for step, job in ((30, "job-other"), (20, given.job_id))]
-    monkeypatch.setattr(listings, "catalog", lambda url: refs)
+    monkeypatch.setattr(listings, "list_checkpoints", lambda url: refs)
     foreign, own = read_catalog(given, 0)[0]
     assert (own.step, own.problem) == (20, None)
     assert (foreign.step, foreign.problem) == (
         30,
-        CheckpointProblem(Unfit.DAMAGED, "it belongs to job job-other and was copied here. Remove it"),
+        CheckpointProblem(RestoreRejection.DAMAGED, "it belongs to job job-other and was copied here. Remove it"),
     )
 
 
 @pytest.mark.parametrize("outcome", list(Outcome))
 def test_the_next_attempt_learns_of_a_final_outcome(tmp_path: Path, outcome: Outcome) -> None:
     first, second = (spec(storage_url=str(tmp_path), attempt=number) for number in (1, 2))
-    over = group(Stage.ENDED, given=first).with_result(outcome=outcome, reason=Reason.INCOMPLETE, message="so it was", ended_at=NOW)
-    asyncio.run(Listing(first, lambda: over).leave_outcome())
-    listing = Listing(second, lambda: ASKED)
+    over = group(CoordinatorState.ENDED, given=first).with_result(
+        outcome=outcome, reason=Reason.INCOMPLETE, message="so it was", ended_at=NOW
+    )
+    asyncio.run(CatalogReader(first, lambda: over).leave_outcome())
+    listing = CatalogReader(second, lambda: ASKED)
     asyncio.run(listing.read(ASKED.since))
-    left = RunEnded(first.job_id, 1, GENERATION, outcome, Reason.INCOMPLETE, "so it was", NOW, timesheet(over, over.books.until))
+    left = RunEnded(first.job_id, 1, GENERATION, outcome, Reason.INCOMPLETE, "so it was", NOW, build_timesheet(over, over.books.until))
     assert listing.run_ended == (left if outcome in (Outcome.SUCCEEDED, Outcome.FAILED) else None)
-    other = Listing(spec(storage_url=str(tmp_path), job_id="job-y"), lambda: ASKED)
+    other = CatalogReader(spec(storage_url=str(tmp_path), job_id="job-y"), lambda: ASKED)
     asyncio.run(other.read(ASKED.since))
     assert (other.run_ended, other.refused is not None) == (None, True)
 
 
 def test_an_attempt_that_was_replaced_does_not_say_how_the_run_ended(tmp_path: Path) -> None:
     first, second = (spec(storage_url=str(tmp_path), attempt=number) for number in (1, 2))
-    listing = Listing(second, lambda: ASKED)
+    listing = CatalogReader(second, lambda: ASKED)
     asyncio.run(listing.read(ASKED.since))
-    over = group(Stage.ENDED, given=first).with_result(outcome=Outcome.FAILED, reason=Reason.INCOMPLETE, ended_at=NOW)
-    asyncio.run(Listing(first, lambda: over).leave_outcome())
+    over = group(CoordinatorState.ENDED, given=first).with_result(outcome=Outcome.FAILED, reason=Reason.INCOMPLETE, ended_at=NOW)
+    asyncio.run(CatalogReader(first, lambda: over).leave_outcome())
     asyncio.run(listing.read(ASKED.since))
     assert (listing.run_ended, listing.found) == (None, ())

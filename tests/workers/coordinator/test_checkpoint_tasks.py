@@ -14,8 +14,8 @@ from ray.exceptions import ActorDiedError
 
 from keepstep.snapshot.formats.checkpoint_format import NodeShare
 from tests.workers.make import GENERATION, spec
-from workers.checkpoint.catalog import catalog
-from workers.checkpoint.writer import Abandoned, commit
+from workers.checkpoint.catalog import list_checkpoints
+from workers.checkpoint.writer import WriteAbandonedError, commit_checkpoint
 from workers.contract.messages import CheckpointRecord
 from workers.contract.orders import (
     AbandonShare,
@@ -25,7 +25,17 @@ from workers.contract.orders import (
 )
 from workers.coordinator import checkpoint_commit
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
-from workers.policy.model.checkpoint_actions import Failed, Prune, Pruned, ReadBack, Result, SaveCheckpoint, Saved, Task, TryRestore
+from workers.policy.model.checkpoint_actions import (
+    CheckpointSaved,
+    CheckpointsPruned,
+    CheckpointTask,
+    PruneCheckpoints,
+    SaveCheckpoint,
+    TaskFailed,
+    TaskResult,
+    TryRestore,
+    VerifyCheckpoint,
+)
 from workers.storage.folders import LocalFolder
 
 SHARE = NodeShare(0, 1, [0], [], "")
@@ -47,14 +57,14 @@ class Site:
         answer = self.answers.get(type(order), lambda: None)()
         return {0: await answer if asyncio.iscoroutine(answer) else answer}
 
-    async def run(self, task: Task) -> tuple[Result, ...]:
+    async def run(self, task: CheckpointTask) -> tuple[TaskResult, ...]:
         self.tasks.start(task)
         self.tasks.start(task)  # as each decision does until it has ended
         await asyncio.wait_for(self.tasks.running[task], 10)
         return self.tasks.results()
 
     def steps(self) -> list[int]:
-        return [c.step for c in catalog(str(self.storage)) if c.problem is None]
+        return [c.step for c in list_checkpoints(str(self.storage)) if c.problem is None]
 
 
 @pytest.mark.parametrize("leading", [None, GENERATION + 1])
@@ -70,7 +80,7 @@ def test_a_generation_that_has_failed_commits_nothing(tmp_path: Path, monkeypatc
             await asyncio.sleep(20)
 
         site.answers[WriteShare] = slowly
-        assert await site.run(SAVE) == (Failed(SAVE, "generation 3 ended before the commit", unwanted=True),)
+        assert await site.run(SAVE) == (TaskFailed(SAVE, "generation 3 ended before the commit", unwanted=True),)
         assert AbandonShare(40) in site.orders
         assert site.steps() == []
 
@@ -86,19 +96,21 @@ def test_an_agent_that_freezes_is_not_mistaken_for_storage_that_hangs(tmp_path: 
         return asyncio.sleep(20)
 
     site.answers = dict.fromkeys((WriteShare, AbandonShare), freezes)
-    assert asyncio.run(site.run(SAVE)) == (Failed(SAVE, "KeepStep's agent on a node stopped responding during the write", agent_died=True),)
+    assert asyncio.run(site.run(SAVE)) == (
+        TaskFailed(SAVE, "KeepStep's agent on a node stopped responding during the write", agent_died=True),
+    )
 
 
 def test_an_abandoned_commit_writes_no_manifest(tmp_path: Path) -> None:
-    with pytest.raises(Abandoned, match="generation 3 ended before the commit"):
-        commit(str(tmp_path), "job-x", 1, 3, 40, 1, [SHARE], 1.0, 2.0, wanted=lambda: False)
-    assert catalog(str(tmp_path)) == []
+    with pytest.raises(WriteAbandonedError, match="generation 3 ended before the commit"):
+        commit_checkpoint(str(tmp_path), "job-x", 1, 3, 40, 1, [SHARE], 1.0, 2.0, wanted=lambda: False)
+    assert list_checkpoints(str(tmp_path)) == []
 
 
 def test_what_a_coordinator_committed_before_it_ended_is_found(tmp_path: Path) -> None:
     async def run() -> None:
         (first,) = await Site(tmp_path).run(SAVE)
-        assert isinstance(first, Saved)
+        assert isinstance(first, CheckpointSaved)
         second = Site(tmp_path)
         assert await second.run(SAVE) == (first,)
         assert second.orders == []
@@ -112,7 +124,7 @@ def test_a_mark_that_cannot_be_written_does_not_make_a_checkpoint_fail(tmp_path:
     (tmp_path / "checkpoints" / "committed").mkdir(parents=True)
     site = Site(tmp_path)
     (result,) = asyncio.run(site.run(SAVE))
-    assert isinstance(result, Saved)
+    assert isinstance(result, CheckpointSaved)
     assert site.steps() == [40]
 
 
@@ -126,24 +138,24 @@ def test_a_commit_that_comes_back_late(tmp_path: Path, monkeypatch: pytest.Monke
     def slow(*whole: Any, wanted: Callable[[], bool]) -> CheckpointRecord:
         if before_the_manifest:
             released.wait(20)
-        record = commit(*whole, wanted=wanted)
+        record = commit_checkpoint(*whole, wanted=wanted)
         released.wait(20)
         return record
 
-    monkeypatch.setattr(checkpoint_commit, "commit", slow)
+    monkeypatch.setattr(checkpoint_commit, "commit_checkpoint", slow)
 
     async def run() -> None:
         site = Site(tmp_path)
         (failed,) = await site.run(SAVE)
-        assert isinstance(failed, Failed)
+        assert isinstance(failed, TaskFailed)
         assert "accepted no data" in failed.problem
         assert site.tasks.storage_hangs
         released.set()
         await site.tasks.committer.calls.settled()
         await asyncio.sleep(0.2)
         late = site.tasks.results()
-        assert [type(result) for result in late] == ([] if before_the_manifest else [Saved])
-        assert all(isinstance(result, Saved) and result.late for result in late)
+        assert [type(result) for result in late] == ([] if before_the_manifest else [CheckpointSaved])
+        assert all(isinstance(result, CheckpointSaved) and result.late for result in late)
         assert site.steps() == ([] if before_the_manifest else [40])
 
     asyncio.run(run())
@@ -153,8 +165,8 @@ def fails() -> None:
     raise OSError("no")
 
 
-@pytest.mark.parametrize("task", [SAVE, TryRestore("/c/40", 40), ReadBack("memory://nowhere")])
-def test_whatever_happens_a_task_ends_with_a_result(tmp_path: Path, task: Task) -> None:
+@pytest.mark.parametrize("task", [SAVE, TryRestore("/c/40", 40), VerifyCheckpoint("memory://nowhere")])
+def test_whatever_happens_a_task_ends_with_a_result(tmp_path: Path, task: CheckpointTask) -> None:
     site = Site(tmp_path)
     site.answers = dict.fromkeys((WriteShare, TryShare), fails)
     (result,) = asyncio.run(site.run(task))
@@ -168,7 +180,7 @@ def test_a_restore_test_says_in_plain_words_that_an_agent_died(tmp_path: Path) -
 
     site, task = Site(tmp_path), TryRestore("/c/40", 40)
     site.answers[TryShare] = dies
-    assert asyncio.run(site.run(task)) == (Failed(task, "KeepStep's agent on a node died"),)
+    assert asyncio.run(site.run(task)) == (TaskFailed(task, "KeepStep's agent on a node died"),)
 
 
 def test_pruning_removes_frozen_files_that_nothing_needs(tmp_path: Path) -> None:
@@ -177,7 +189,7 @@ def test_pruning_removes_frozen_files_that_nothing_needs(tmp_path: Path) -> None
         await site.run(SAVE)
         (frozen := tmp_path / "checkpoints" / "frozen").mkdir()
         (frozen / f"frozen-{'0' * 32}.safetensors").touch()
-        assert await site.run(Prune(())) == (Pruned((), ()),)
+        assert await site.run(PruneCheckpoints(())) == (CheckpointsPruned((), ()),)
         assert (site.steps(), list(frozen.iterdir())) == ([40], [])
 
     asyncio.run(run())

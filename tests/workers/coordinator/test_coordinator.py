@@ -16,8 +16,8 @@ from tests.workers.local_agents import led_spec
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import GroupPhase, StaleServer
 from workers.contract.secrets import Secrets
-from workers.coordinator.arguments import cut, joined
-from workers.policy.model.group import Stage
+from workers.coordinator.arguments import join_arguments, split_arguments
+from workers.policy.model.group import CoordinatorState
 from workers.system import clock
 
 if TYPE_CHECKING:
@@ -41,9 +41,9 @@ async def trains(group: Group) -> None:
 def test_ray_sends_all_that_a_coordinator_is_made_with(tmp_path: Path) -> None:
     """What it would put into its object store may be gone when it makes the coordinator again."""
     spec, values = led_spec(tmp_path, command=("x" * 2**17,), env={"LARGE": "x" * 2**17}), {"TOKEN": "\1" * 2**14}
-    pieces = cut(spec, Secrets(values), 7)
+    pieces = split_arguments(spec, Secrets(values), 7)
     assert max(len(piece) for piece in pieces) < RAY_SENDS
-    same, secrets, fence = joined(pieces)
+    same, secrets, fence = join_arguments(pieces)
     assert (same, secrets.values, fence) == (spec, values, 7)
 
 
@@ -77,7 +77,7 @@ def test_a_group_asked_to_end_during_agent_discovery_saves_its_state(tmp_path: P
             group.lead()
             await group.coordinator.end(0.1, save=True, fence=1)
             asyncio.get_running_loop().call_later(1.0, agent.answers.set)
-            await group.until(lambda: group.coordinator.group.stage is Stage.ENDED)
+            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
             report = await group.coordinator.report()
             assert (len(report.checkpoints), report.unsaved) == (1, None)
 
@@ -100,7 +100,7 @@ def test_a_coordinator_that_was_paused_blames_no_agent(tmp_path: Path, monkeypat
             agent.answers.set()
             await group.until(lambda: coordinator.agents.seen[0].missing_since is None)
             assert coordinator.group.history.incidents == ()
-            assert (coordinator.group.stage, coordinator.group.generation.number) == (Stage.TRAINING, 0)
+            assert (coordinator.group.stage, coordinator.group.generation.number) == (CoordinatorState.TRAINING, 0)
             assert coordinator.group.history.incidents == ()
 
     asyncio.run(run())

@@ -12,23 +12,23 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import RankPhase
 from tests.workers.local_agents import led, led_spec
 from tests.workers.make import GENERATION, NOTHING, NOW, VICTIM, group, look, rank, spec, status
-from workers.agent.coordinator_state import Kept, StateKeeper
-from workers.agent.ranks.rank_reports import urgent
-from workers.contract.agent_messages import LaunchOrder, Link
+from workers.agent.coordinator_state import CoordinatorBackup, StateKeeper
+from workers.agent.ranks.rank_reports import urgent_fields
+from workers.contract.agent_messages import BrokenLink, LaunchOrder
 from workers.contract.messages import NodePlace, Outcome
-from workers.contract.orders import Adopt, LaunchRanks
+from workers.contract.orders import AdoptActiveNodes, LaunchRanks
 from workers.coordinator import decision_loop
-from workers.coordinator.decision_loop import FIND_S, KEEPERS, Shell, patience
-from workers.policy.checkpoints.schedule import step_ahead
-from workers.policy.membership.lost_nodes import losses
-from workers.policy.model.actions import StopRanks, Unstage
-from workers.policy.model.group import Stage
-from workers.policy.model.observation import AgentSeen, Observation
-from workers.policy.model.saved_group import Found, SavedGroup
+from workers.coordinator.decision_loop import FIND_S, KEEPERS, CoordinatorCore, takeover_timeout_s
+from workers.policy.checkpoints.schedule import choose_future_step
+from workers.policy.membership.lost_nodes import find_lost_nodes
+from workers.policy.model.actions import StopRanks, UnstageCheckpoints
+from workers.policy.model.group import CoordinatorState
+from workers.policy.model.observation import AgentObservation, GroupObservation
+from workers.policy.model.saved_group import FollowResponse, SavedGroup
 from workers.policy.restart import decide_group
 
 
@@ -54,7 +54,7 @@ def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
         assert job.calls["StopRanks"] == 512
         assert job.largest["StopRanks"] < 300
         assert job.largest["LaunchRanks"] < 4000  # a few ports, but not all hosts
-        assert job.largest["Keep"] < 512 * 150 + 10_000
+        assert job.largest["KeepState"] < 512 * 150 + 10_000
         assert sum(agent.kept.state is not None for agent in job.agents) == KEEPERS
 
     bench.with_job(512, work)
@@ -70,30 +70,30 @@ def test_a_successor_needs_one_keeper(bench: ModuleType, forgetful: int, outcome
         before = job.coordinator.group
         job.kill()
         for index in list(job.coordinator.shell.keepers)[:forgetful]:
-            job.agents[index].kept = Kept()
+            job.agents[index].kept = CoordinatorBackup()
         job.lead()
         await job.until(lambda: job.coordinator.group.ranks)
         after = job.coordinator.group
         assert (after.result.outcome, after.generation.number) == (outcome, 1)
         if outcome is None:
-            assert (after.stage, after.history.incidents, len(after.ranks)) == (Stage.TRAINING, before.history.incidents, 20 * 8)
+            assert (after.stage, after.history.incidents, len(after.ranks)) == (CoordinatorState.TRAINING, before.history.incidents, 20 * 8)
 
     bench.with_job(20, work)
 
 
 def test_an_outdated_state_is_not_continued() -> None:
     """A former keeper still has it, and may know another lineup."""
-    old = SavedGroup(5, 2, group(Stage.TRAINING))
-    found = [Found(status(0), 5, old, (5, 3))]
-    assert patience(found, [1], ending=False) == FIND_S
-    successor = Shell(spec(), 1, NOW)
+    old = SavedGroup(5, 2, group(CoordinatorState.TRAINING))
+    found = [FollowResponse(status(0), 5, old, (5, 3))]
+    assert takeover_timeout_s(found, [1], ending=False) == FIND_S
+    successor = CoordinatorCore(spec(), 1, NOW)
     successor.take_over(found, NOW)
     assert successor.group.result.outcome is Outcome.LOST
 
 
-def training(nodes: int) -> tuple[Shell, Observation]:
-    leader = Shell(spec(nodes), 1, NOW)
-    leader.group = group(Stage.TRAINING, given=spec(nodes), training=True, incarnations={n: f"i{n}" for n in range(nodes)})
+def training(nodes: int) -> tuple[CoordinatorCore, GroupObservation]:
+    leader = CoordinatorCore(spec(nodes), 1, NOW)
+    leader.group = group(CoordinatorState.TRAINING, given=spec(nodes), training=True, incarnations={n: f"i{n}" for n in range(nodes)})
     return leader, look(*(status(n, rank(n)) for n in range(nodes)))
 
 
@@ -109,18 +109,18 @@ def test_the_server_gets_many_ranks_seldom_but_at_once_in_a_new_phase() -> None:
     reports = [leader.report(seen, NOW + later, stored=True) for later in (0, 1, 2)]
     assert [len(report.ranks) for report in reports] == [512, 0, 512]
     assert reports[2].version > reports[1].version
-    leader.group = leader.group.go(Stage.STOPPING, NOW)
+    leader.group = leader.group.go(CoordinatorState.STOPPING, NOW)
     assert leader.report(seen, NOW + 2, stored=True).ranks
 
 
 @pytest.mark.parametrize(("nodes", "lost", "step"), [(2, {1}, 42), (1024, set(), 56)])
 def test_rules_allow_for_slower_heartbeats(nodes: int, lost: set[int], step: int) -> None:
-    port = InboxAddress("10.0.0.2", 1, "t")
-    witness = status(0, inbox=InboxAddress("10.0.0.1", 1, "t"), broken_links=(Link(port, 2.5),))
-    others = (AgentSeen(n, status(n, inbox=replace(port, port=n)), heard_at=NOW - 2.1) for n in range(1, nodes))
-    seen = look(AgentSeen(0, witness, heard_at=NOW), *others)
-    assert losses(group(Stage.TRAINING, given=spec(nodes)), seen, NOW).keys() == lost
-    assert step_ahead([rank(n) for n in range(nodes)]) == step
+    port = PeerAddress("10.0.0.2", 1, "t")
+    witness = status(0, inbox=PeerAddress("10.0.0.1", 1, "t"), broken_links=(BrokenLink(port, 2.5),))
+    others = (AgentObservation(n, status(n, inbox=replace(port, port=n)), heard_at=NOW - 2.1) for n in range(1, nodes))
+    seen = look(AgentObservation(0, witness, heard_at=NOW), *others)
+    assert find_lost_nodes(group(CoordinatorState.TRAINING, given=spec(nodes)), seen, NOW).keys() == lost
+    assert choose_future_step([rank(n) for n in range(nodes)]) == step
 
 
 def test_a_consequence_is_not_judged_before_a_slow_heartbeat_is_overdue() -> None:
@@ -141,7 +141,7 @@ def test_a_poll_does_not_repeat_the_answer_of_an_order(tmp_path: Path) -> None:
             assert (await stop).stopped
             await asyncio.sleep(0)
             assert not poll.done()
-            await agent.apply(1, Unstage())
+            await agent.apply(1, UnstageCheckpoints())
             assert (await asyncio.wait_for(poll, 60)).stopped
 
     asyncio.run(run())
@@ -149,21 +149,21 @@ def test_a_poll_does_not_repeat_the_answer_of_an_order(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("phase", "at_once"), [(RankPhase.EVAL, False), (RankPhase.PAUSED, True), (RankPhase.DONE, True)])
 def test_a_phase_that_may_follow_each_step_waits_for_the_heartbeat(phase: RankPhase, at_once: bool) -> None:
-    assert (urgent(rank(0, step=41, phase=phase)) != urgent(rank(0, phase=RankPhase.STEP))) == at_once
+    assert (urgent_fields(rank(0, step=41, phase=phase)) != urgent_fields(rank(0, phase=RankPhase.STEP))) == at_once
 
 
 def test_agents_share_one_list_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     from workers.agent import address
 
     nodes, asked = [{"NodeID": f"n{n}", "NodeManagerAddress": f"10.0.0.{n}", "Alive": True} for n in range(3)], list[None]()
-    monkeypatch.setattr(address, "_listing", address._Listing())
+    monkeypatch.setattr(address, "_listing", address._AddressCache())
     monkeypatch.setattr(address.ray, "nodes", lambda: (asked.append(None), nodes)[1])
-    assert ([address.address_of(f"n{n}", 60) for n in range(3)], len(asked)) == (["10.0.0.0", "10.0.0.1", "10.0.0.2"], 1)
+    assert ([address.find_node_address(f"n{n}", 60) for n in range(3)], len(asked)) == (["10.0.0.0", "10.0.0.1", "10.0.0.2"], 1)
     nodes.append({"NodeID": "new", "NodeManagerAddress": "10.0.0.9", "Alive": True})
-    assert address.address_of("new", 60) == "10.0.0.9"
+    assert address.find_node_address("new", 60) == "10.0.0.9"
     nodes[0]["Alive"] = False
     with pytest.raises(address.NodeGone):
-        address.address_of("n0")
+        address.find_node_address("n0")
 
 
 def test_an_agent_remembers_its_lineup_and_hosts(tmp_path: Path) -> None:
@@ -171,8 +171,8 @@ def test_an_agent_remembers_its_lineup_and_hosts(tmp_path: Path) -> None:
         async with led(led_spec(tmp_path), script="") as one:
             (agent,), first, new = one.agents, one.spec.nodes[0], NodePlace(1, "n1")
             await one.until(lambda: agent.parts.launcher.ready)
-            await agent.apply(1, Adopt((1, 9), (0, 1), (new,)))
-            late = await agent.apply(1, Adopt((1, 8), (0,), ()))
+            await agent.apply(1, AdoptActiveNodes((1, 9), (0, 1), (new,)))
+            late = await agent.apply(1, AdoptActiveNodes((1, 8), (0,), ()))
             assert late.lineup == replace(one.spec, nodes=(first, new)).lineup_hash
             await one.until(lambda: StateKeeper(agent.context.shm).kept.nodes == (first, new), look=False)
             for one.generation, hosts in ((GENERATION, ("10.9.9.9",)), (GENERATION + 1, ())):

@@ -10,12 +10,12 @@ import pytest
 
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from workers.checkpoint.catalog import verify
-from workers.checkpoint.writer import commit, write_share
-from workers.contract.agent_messages import CheckpointProblem, Unfit
+from workers.checkpoint.catalog import verify_checkpoint
+from workers.checkpoint.writer import commit_checkpoint, write_share
+from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 from workers.contract.orders import VerifyShare
-from workers.coordinator.checkpoint_tasks import read_back
-from workers.system.background import Calls
+from workers.coordinator.checkpoint_tasks import read_back_checkpoint
+from workers.system.background import BoundedExecutor
 
 FIRST, SECOND, THIRD = ["shared-0", "rank-0"], ["rank-1"], ["rank-2"]
 
@@ -28,7 +28,7 @@ class Node:
         if self.lost:
             raise ConnectionError("its agent is gone")
         self.read += [Path(file.name).stem for file in order.files]
-        return verify(order.url, order.files)
+        return verify_checkpoint(order.url, order.files)
 
 
 @pytest.mark.parametrize(
@@ -44,10 +44,10 @@ def test_every_file_is_read_once(tmp_path: Path, lost: list[bool], read: list[li
     for rank in range(3):
         SnapshotWriter(tmp_path, RankPosition(rank, 3, 0, 1, 0), 0).write(1, {}, {"parts": {"w": np.zeros(9)}}, pin=True)
     shares = [write_share(tmp_path, str(tmp_path), 1, 1, 0, node, 3, [node]) for node in range(3)]
-    url, nodes = commit(str(tmp_path), "job", 1, 0, 1, 3, shares, 0.0, 1.0).url, [Node(is_lost) for is_lost in lost]
-    assert asyncio.run(read_back(url, nodes, Calls())) is None
+    url, nodes = commit_checkpoint(str(tmp_path), "job", 1, 0, 1, 3, shares, 0.0, 1.0).url, [Node(is_lost) for is_lost in lost]
+    assert asyncio.run(read_back_checkpoint(url, nodes, BoundedExecutor())) is None
     assert [node.read for node in nodes] == read
     with open(f"{url}/rank-2.safetensors", "r+b") as file:
         file.write(b"?")
-    changed = CheckpointProblem(Unfit.DAMAGED, "rank-2.safetensors does not match its checksum: its data was changed")
-    assert asyncio.run(read_back(url, nodes, Calls())) == changed
+    changed = CheckpointProblem(RestoreRejection.DAMAGED, "rank-2.safetensors does not match its checksum: its data was changed")
+    assert asyncio.run(read_back_checkpoint(url, nodes, BoundedExecutor())) == changed

@@ -10,7 +10,7 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from orchestrator.core.lifecycle.group_spec import group_spec, roots
+from orchestrator.core.lifecycle.group_spec import build_group_spec, build_storage_layout
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.orchestrator.make import attempt, job, spec
 from tests.workers.local_agents import led_spec
@@ -30,7 +30,7 @@ def test_an_unwritable_storage_is_the_jobs_error(tmp_path: Path, monkeypatch: py
     submitted = job(id=usual.job_id, spec=spec(checkpoint={"storage": storage}))
 
     async def run() -> None:
-        group = Group(replace(group_spec(submitted, attempt(), roots(str(tmp_path))), nodes=usual.nodes), monkeypatch)
+        group = Group(replace(build_group_spec(submitted, attempt(), build_storage_layout(str(tmp_path))), nodes=usual.nodes), monkeypatch)
         try:
             await group.until(lambda: group.coordinator.group.result.outcome, within=100)
             ended = group.coordinator.group

@@ -18,12 +18,12 @@ from safetensors.numpy import load_file
 from orchestrator.adapters.storage import logs
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.errors import Unavailable
-from orchestrator.services.jobs.results.files import JobFiles
+from orchestrator.services.jobs.results.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated
 from workers.contract.messages import GroupReport, Outcome
-from workers.policy.model.group import Stage
+from workers.policy.model.group import CoordinatorState
 from workers.preparation import working_dir
 
 pytestmark = pytest.mark.slow
@@ -67,7 +67,7 @@ async def waits(group: Group) -> str:
 
 
 async def ends(group: Group) -> GroupReport:
-    await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, within=100)
+    await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED, within=100)
     return await group.coordinator.report()
 
 
@@ -140,7 +140,7 @@ def test_an_object_store_gets_the_last_files_later(
     async def run() -> GroupReport:
         group = Group(given, monkeypatch)
         try:
-            await group.until(lambda: group.coordinator.group.stage is Stage.TRAINING, within=100)
+            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.TRAINING, within=100)
             fsspec.filesystem("s3").call_s3("put_bucket_policy", Bucket="bucket", Policy=json.dumps({"Statement": [read_only]}))
             (tmp_path / "go").touch()
             await waits(group)
@@ -152,6 +152,6 @@ def test_an_object_store_gets_the_last_files_later(
 
     report = asyncio.run(run())
     assert (report.outcome, report.incidents) == (Outcome.SUCCEEDED, ())
-    files = JobFiles(given.job_id, s3_url, outputs)
+    files = JobFileReader(given.job_id, s3_url, outputs)
     assert [b"".join(files.read(file, 0, file.bytes)) for file in files.below("outputs" if outputs else "work")] == [b"42"]
-    assert logs.read(logs.LogStore(s3_url).ranks(1, 0)[0], None, 100).data == b"done\n"
+    assert logs.read_log(logs.LogStore(s3_url).ranks(1, 0)[0], None, 100).data == b"done\n"

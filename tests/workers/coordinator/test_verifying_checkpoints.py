@@ -11,11 +11,11 @@ import pytest
 from keepstep.protocol.verification import StepVerdict, Verification, read_verdict
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated
-from workers.checkpoint.catalog import catalog
+from workers.checkpoint.catalog import list_checkpoints
 from workers.checkpoint.damage import corrupt_byte
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, Vacate
-from workers.policy.model.group import Stage
+from workers.policy.model.group import CoordinatorState
 
 pytestmark = pytest.mark.slow
 
@@ -51,9 +51,9 @@ async def stop(group: Group, *, preempts: bool = False) -> int:
         await group.coordinator.grant(Grant(vacate=Vacate("another job needs the nodes", whole=True)), fence=1)
     else:
         await group.coordinator.end(30, save=True, fence=1, will_resume=True)
-    await group.until(lambda: group.coordinator.group.stage is Stage.ENDED)
+    await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
     report = await group.coordinator.report()
-    assert report.best_step == report.checkpoint_step == catalog(group.spec.storage_url)[0].step
+    assert report.best_step == report.checkpoint_step == list_checkpoints(group.spec.storage_url)[0].step
     return report.best_step
 
 
@@ -69,7 +69,7 @@ def test_only_the_first_preemption_repeats_a_step(tmp_path: Path, monkeypatch: p
     async def run() -> None:
         async with coordinated(spec, monkeypatch, SCRIPT) as group:
             step = await stop(group, preempts=True)
-        assert [found.step for found in catalog(str(tmp_path))] == [step]
+        assert [found.step for found in list_checkpoints(str(tmp_path))] == [step]
         async with coordinated(following(spec, step), monkeypatch, SCRIPT) as group:
             verdict = await last_ranks_verdict(group)
             assert (verdict.verification, verdict.step) == (Verification.EXACT, step)
@@ -87,13 +87,13 @@ def test_the_state_before_a_resume_that_differs_outlives_its_attempt(tmp_path: P
     async def run() -> None:
         async with coordinated(spec, monkeypatch, SCRIPT) as group:
             step = await stop(group)
-        kept = catalog(str(tmp_path))[0]
+        kept = list_checkpoints(str(tmp_path))[0]
         async with coordinated(following(spec, step), monkeypatch, SCRIPT) as group:
             assert (await last_ranks_verdict(group)).verification is Verification.DIFFERS
             step = await stop(group)
         async with coordinated(following(group.spec, step), monkeypatch, SCRIPT) as group:
             await group.until(lambda: any(".a3." in url for url in group.coordinator.group.stored.pruned))
-        assert catalog(str(tmp_path))[-1] == kept
+        assert list_checkpoints(str(tmp_path))[-1] == kept
 
     asyncio.run(run())
 

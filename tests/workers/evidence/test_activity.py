@@ -9,7 +9,7 @@ import pytest
 
 from tests.workers.local_ranks import ranked
 from workers.evidence.stacks import take_stacks
-from workers.policy.diagnosis.hang_proof import Activity, activity, is_certain
+from workers.policy.diagnosis.hang_proof import RankActivity, classify_activity, is_hang_proven
 
 pytestmark = pytest.mark.slow
 
@@ -68,14 +68,14 @@ while True: f.seek(0); f.write(bytes(1 << 20)); time.sleep(0.01)""",
 }
 
 
-def found(home: Path, script: str) -> Activity:
-    async def run() -> Activity:
+def found(home: Path, script: str) -> RankActivity:
+    async def run() -> RankActivity:
         async with ranked(home, BEGINS + script) as one:
             await one.until(lambda: "up" in one.log(0))
             await asyncio.sleep(0.5)
             (stacks,) = await asyncio.to_thread(take_stacks, one.ranks.pids())
-            one.ranks.read_boards()
-            return activity(one.ranks.reports()[0], stacks, on_gpus=False)
+            one.ranks.read_status_pages()
+            return classify_activity(one.ranks.reports()[0], stacks, on_gpus=False)
 
     return asyncio.run(run())
 
@@ -83,17 +83,17 @@ def found(home: Path, script: str) -> Activity:
 @pytest.mark.parametrize("what", STUCK)
 def test_a_rank_that_waits_for_what_cannot_come_is_stuck(tmp_path: Path, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.evidence.activity.MACHINE_KB_PER_S", 1e12)  # whatever else this machine does
-    assert found(tmp_path, STUCK[what]) is Activity.STUCK
+    assert found(tmp_path, STUCK[what]) is RankActivity.STUCK
 
 
 def test_a_file_may_still_come_while_the_machine_moves_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.evidence.activity.MACHINE_KB_PER_S", -1.0)
-    assert found(tmp_path, STUCK["a file that never opens, as on a dead file system"]) is Activity.BUSY
+    assert found(tmp_path, STUCK["a file that never opens, as on a dead file system"]) is RankActivity.BUSY
 
 
 @pytest.mark.parametrize("what", BUSY)
 def test_a_rank_that_may_go_on_is_busy(tmp_path: Path, what: str) -> None:
-    assert found(tmp_path, BUSY[what]) is Activity.BUSY
+    assert found(tmp_path, BUSY[what]) is RankActivity.BUSY
 
 
 GLOO = """
@@ -118,8 +118,8 @@ def test_a_deadlock_of_two_collectives_differs_from_waiting_for_a_sleeping_rank(
             await one.until(lambda: "up" in one.log(0) and "up" in one.log(1))
             await asyncio.sleep(0.5)
             stacks = {s.rank: s for s in await asyncio.to_thread(take_stacks, one.ranks.pids())}
-            one.ranks.read_boards()
-            assert activity(one.ranks.reports()[0], stacks[0], on_gpus=False) is Activity.IN_COLLECTIVE
-            return is_certain(one.context.spec, one.ranks.reports(), stacks)
+            one.ranks.read_status_pages()
+            assert classify_activity(one.ranks.reports()[0], stacks[0], on_gpus=False) is RankActivity.IN_COLLECTIVE
+            return is_hang_proven(one.context.spec, one.ranks.reports(), stacks)
 
     assert asyncio.run(run()) is deadlock

@@ -23,11 +23,11 @@ from workers.contract.messages import FailureClass
 from workers.evidence.liveness import cpu_seconds
 from workers.evidence.out_of_memory import watch_memory
 from workers.evidence.stacks import take_stacks
-from workers.policy.diagnosis.hang_proof import Silence, judge_hang
-from workers.policy.diagnosis.verdict import Verdict, judge
+from workers.policy.diagnosis.hang_proof import GroupSilence, judge_hang
+from workers.policy.diagnosis.verdict import FailureVerdict, judge_failure
 from workers.system.disks import describe_full_disks
 
-SILENT = Silence(12.0, 0.0, 10.0, "timeouts.hang_s")
+SILENT = GroupSilence(12.0, 0.0, 10.0, "timeouts.hang_s")
 EATS = """
 import os, time
 print("up", flush=True)
@@ -63,15 +63,15 @@ def _alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("workers.evidence.out_of_memory.VMSTAT", tmp_path / "vmstat")
 
 
-def verdict_of(reports: object) -> Verdict:
-    found = judge(tuple(reports))  # type: ignore[arg-type]
+def verdict_of(reports: object) -> FailureVerdict:
+    found = judge_failure(tuple(reports))  # type: ignore[arg-type]
     assert found is not None
     return found
 
 
 @pytest.mark.slow
 def test_an_oom_kill_is_distinguished_from_other_kills(tmp_path: Path, small_cgroup: Path) -> None:
-    async def run() -> Verdict:
+    async def run() -> FailureVerdict:
         async with ranked(tmp_path, EATS) as one:
             (small_cgroup / "cgroup.procs").write_text(str(one.ranks.pids()[0]))
             await one.until(lambda: one.cgroup(0) == small_cgroup)
@@ -96,7 +96,7 @@ def test_a_process_that_has_ended_is_still_counted_where_it_lived(small_cgroup: 
 
 
 def test_a_sigkill_from_elsewhere_in_that_cgroup_is_a_signal(tmp_path: Path, small_cgroup: Path) -> None:
-    async def run() -> Verdict:
+    async def run() -> FailureVerdict:
         async with ranked(tmp_path, EATS) as one:
             pid = one.ranks.pids()[0]
             (small_cgroup / "cgroup.procs").write_text(str(pid))
@@ -130,7 +130,7 @@ FILLS = {
 
 @pytest.mark.parametrize("how", FILLS)
 def test_a_full_disk_has_a_class_of_its_own(tmp_path: Path, small_disk: Path, how: str) -> None:
-    async def run() -> Verdict:
+    async def run() -> FailureVerdict:
         async with ranked(tmp_path, f"import os\nos.chdir({str(small_disk)!r})\n{FILLS[how]}\n", env={"TMPDIR": str(small_disk)}) as one:
             return verdict_of(await one.all_ended())
 
@@ -143,7 +143,7 @@ def test_a_full_disk_beside_an_error_of_the_program_is_a_coincidence(tmp_path: P
     (small_disk / "big").write_bytes(b"x" * (4 << 20))
     assert describe_full_disks([str(small_disk)]) == f"{small_disk} has 0 bytes free of {4 << 20}"
 
-    async def run() -> Verdict:
+    async def run() -> FailureVerdict:
         async with ranked(tmp_path, "{}['x']\n", env={"TMPDIR": str(small_disk)}) as one:
             return verdict_of(await one.all_ended())
 
@@ -156,7 +156,7 @@ def test_folders_with_room_and_folders_that_are_gone_are_not_full(tmp_path: Path
 
 @pytest.mark.slow
 def test_a_removed_working_directory_is_not_the_programs_fault(tmp_path: Path) -> None:
-    async def run() -> Verdict:
+    async def run() -> FailureVerdict:
         async with ranked(tmp_path, "import time; time.sleep(60)") as one:
             await one.ranks.stop(0)
             (one.work / "case.py").unlink()
@@ -258,7 +258,7 @@ model(torch.zeros(2, 4)).sum().backward()
 
 @pytest.mark.slow
 def test_the_rank_outside_of_a_real_collective_is_blamed(tmp_path: Path) -> None:
-    async def run() -> Verdict:
+    async def run() -> FailureVerdict:
         async with ranked(tmp_path, GLOO, ranks=2) as one:
             await one.until(lambda: "waits" in one.log(0) and "stuck" in one.log(1))
             for _ in range(100):
@@ -317,10 +317,10 @@ while True:
 """
 
 
-def drilled(home: Path, fault: str, **changes: object) -> tuple[str, Verdict]:
+def drilled(home: Path, fault: str, **changes: object) -> tuple[str, FailureVerdict]:
     """What the drill said, and the verdict over what it did to a rank."""
 
-    async def run() -> tuple[str, Verdict]:
+    async def run() -> tuple[str, FailureVerdict]:
         async with ranked(home, LOOPS, silence_s=60.0, **changes) as one:
             await one.until(lambda: "up" in one.log(0))
             said = one.ranks.drill(fault, 0)

@@ -17,8 +17,8 @@ import pytest
 
 from keepstep.state.tree import StateError
 from orchestrator.adapters.storage import logs
-from orchestrator.errors import Refused
-from orchestrator.services.jobs.results.files import JobFiles
+from orchestrator.errors import RefusedError
+from orchestrator.services.jobs.results.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers import make
 from tests.workers.local_agents import NO_SECRETS, led_spec
@@ -28,9 +28,9 @@ from workers.agent.files import job_files
 from workers.contract.messages import Outcome
 from workers.contract.orders import PrepareFiles
 from workers.files.index import files_folder
-from workers.files.mirror import Mirror
+from workers.files.mirror import FileMirror
 from workers.logs import object_store
-from workers.policy.model.group import Stage
+from workers.policy.model.group import CoordinatorState
 from workers.policy.restart import decide_group
 from workers.preparation import working_dir
 from workers.storage.folders import RemoteFolder, Untrusted, open_folder
@@ -66,7 +66,7 @@ class Node:
         self.work, self.said = home / "work", list[str]()
         self.work.mkdir(parents=True)
         (self.work / "train.py").write_text("from the bundle")
-        self.mirror = Mirror(home, url, self.said.append)
+        self.mirror = FileMirror(home, url, self.said.append)
         self.mirror.begin((1, 0), tick)
 
     def files(self) -> dict[str, str]:
@@ -153,15 +153,15 @@ def test_an_abandoned_write_leaves_the_object_as_it_was(s3_url: str, size: int) 
 def test_a_log_is_followed_across_parts_and_keeps_its_end(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_store, "SMALL_PART_BYTES", 60)
     monkeypatch.setattr(object_store, "KEPT_PARTS", 2)
-    log, position, followed = object_store.RemoteParts(s3_url, Path("logs/a1/g0/rank-0.log")), None, b""
+    log, position, followed = object_store.RemoteLogParts(s3_url, Path("logs/a1/g0/rank-0.log")), None, b""
     for number in range(8):
         log.write(b"line %d\n" % number, 0, number + 1)
         log.upload(tick)
-        chunk = logs.read(parts := logs.LogStore(s3_url).ranks(1, 0)[0], position, 1000)
+        chunk = logs.read_log(parts := logs.LogStore(s3_url).ranks(1, 0)[0], position, 1000)
         position, followed = chunk.position(len(chunk.data)), followed + chunk.data
-        assert logs.times(parts, [logs.size(parts)]) == [number + 1]
+        assert logs.read_line_times(parts, [logs.log_size(parts)]) == [number + 1]
     assert followed == b"".join(b"line %d\n" % number for number in range(8))
-    assert logs.read(parts, None, 1000).data == object_store.DROPPED + followed[-4 * 7 :]
+    assert logs.read_log(parts, None, 1000).data == object_store.DROPPED + followed[-4 * 7 :]
 
 
 def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,10 +171,10 @@ def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_u
         packed.writestr("train.py", SCRIPT)
     job = "job-" + "".join(random.choices(string.ascii_lowercase, k=12))
     given = led_spec(tmp_path, 2, job_id=job, storage_url=s3_url, bundle_url=str(bundle), outputs={"model": "out"})
-    files = JobFiles(job, s3_url, given.outputs)
+    files = JobFileReader(job, s3_url, given.outputs)
 
     def printed(generation: int) -> list[bytes]:
-        return [logs.read(parts, None, 1000).data for parts in logs.LogStore(s3_url).ranks(1, generation).values()]
+        return [logs.read_log(parts, None, 1000).data for parts in logs.LogStore(s3_url).ranks(1, generation).values()]
 
     async def run() -> None:
         group = Group(given, monkeypatch)
@@ -188,7 +188,7 @@ def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_u
             await group.until(lambda: files.below("saved") and printed(0) == [b"waiting\n"] * 2)
             assert files.below("work") == []
             os.kill(group.actors[0].agent.ranks.pids()[0], signal.SIGKILL)
-            await group.until(lambda: group.coordinator.group.stage is Stage.ENDED)
+            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
             assert group.coordinator.group.result.outcome is Outcome.SUCCEEDED
             assert any("may be incomplete" in event.message and "half.pt" in event.message for event in group.coordinator.group.log.events)
             assert printed(1) == [b"done"] * 2
@@ -204,10 +204,11 @@ def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_u
 
 
 @pytest.mark.parametrize(
-    ("stage", "reason"), [(Stage.STOPPING, "CopyingFiles"), (Stage.CLOSING, "CopyingFiles"), (Stage.LAUNCHING, "Launching")]
+    ("stage", "reason"),
+    [(CoordinatorState.STOPPING, "CopyingFiles"), (CoordinatorState.CLOSING, "CopyingFiles"), (CoordinatorState.LAUNCHING, "Launching")],
 )
-def test_a_group_waits_for_a_long_copy(stage: Stage, reason: str) -> None:
-    before = make.group(stage, make.NOW - 600, outcome=Outcome.FAILED if stage is Stage.CLOSING else None, restore=make.NOTHING)
+def test_a_group_waits_for_a_long_copy(stage: CoordinatorState, reason: str) -> None:
+    before = make.group(stage, make.NOW - 600, outcome=Outcome.FAILED if stage is CoordinatorState.CLOSING else None, restore=make.NOTHING)
     for copying in (True, False):
         seen = make.look(*(make.status(n, stopped=True, generation=2, copying=copying and n == 1) for n in (0, 1)))
         assert (decide_group(before, seen, make.NOW).reason == reason) is copying
@@ -234,10 +235,10 @@ def test_a_name_cannot_leave_its_folder_in_a_store_that_resolves_dots(tmp_path: 
 def test_the_server_reads_a_limited_amount_of_indexes(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orchestrator.services.jobs.results.files.INDEXES_BYTES", 1 << 20, raising=False)
     for name in ("a.json", "b.json"):
-        assert JobFiles("job-x", s3_url, ()).below() == []
+        assert JobFileReader("job-x", s3_url, ()).below() == []
         files_folder(s3_url).write(name, [b'{"versions": {}}'.ljust(600_000)])
-    with pytest.raises(Refused, match="exceed 1 MiB"):
-        JobFiles("job-x", s3_url, ()).below()
+    with pytest.raises(RefusedError, match="exceed 1 MiB"):
+        JobFileReader("job-x", s3_url, ()).below()
 
 
 def test_a_file_that_grows_after_it_was_listed_is_read_only_up_to_the_limit(s3_url: str) -> None:

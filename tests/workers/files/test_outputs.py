@@ -19,15 +19,15 @@ from tests.workers.make import END, GENERATION, NOW, ended, group, ranks_seen, s
 from workers.agent.files import job_files
 from workers.contract.agent_messages import OutputsResult
 from workers.contract.messages import FailureClass, Outcome
-from workers.files.outputs import BadOutput, read_manifest, store_outputs
+from workers.files.outputs import BadOutputError, read_manifest, store_outputs
 from workers.files.tree import Changed
-from workers.policy.model.group import Stage
+from workers.policy.model.group import CoordinatorState
 from workers.policy.restart import decide_group
 from workers.storage.folders import LocalFolder
-from workers.storage.owner import Fenced, FolderOwner, claim
+from workers.storage.owner import Fenced, FolderOwner, claim_ownership
 
 OUTPUTS = {"model": "out/model"}
-TRAINS = group(Stage.TRAINING, training=True, started_at=NOW - 15, given=spec(outputs=OUTPUTS))
+TRAINS = group(CoordinatorState.TRAINING, training=True, started_at=NOW - 15, given=spec(outputs=OUTPUTS))
 EXITED = ranks_seen(ended(0), ended(1))
 WRITES = "import os; os.makedirs('out/model', exist_ok=True); open('out/model/w', 'w').write(os.environ['KEEPSTEP_GENERATION'])"
 
@@ -84,7 +84,7 @@ def test_an_output_is_a_folder_or_a_file_and_replaces_the_one_before(tmp_path: P
 )
 def test_a_bad_output_is_refused(tmp_path: Path, model: Path, make: Callable[[Path], object], said: str) -> None:
     make(model)
-    with pytest.raises(BadOutput, match=f"outputs.model: .*{said}"):
+    with pytest.raises(BadOutputError, match=f"outputs.model: .*{said}"):
         store(tmp_path)
 
 
@@ -112,7 +112,7 @@ def test_a_file_that_changes_or_an_old_attempt_leaves_no_manifest(tmp_path: Path
     with pytest.raises(Changed):
         store(tmp_path, lambda: (model / "w").write_text("longer"))
     with pytest.raises(Fenced):
-        store(tmp_path, lambda: claim(str(tmp_path), FolderOwner("job-x", 2, 5)))
+        store(tmp_path, lambda: claim_ownership(str(tmp_path), FolderOwner("job-x", 2, 5)))
     assert read_manifest(LocalFolder(tmp_path / "outputs"), "model") == []
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.services.jobs.results.files import JobFiles
+from orchestrator.services.jobs.results.files import JobFileReader
 from workers.files.external_paths import find_named_places
 from workers.files.overwrites import QUICK_BYTES, OverwriteGuard
 from workers.files.script_files import GB, UNPACKED, ScriptFiles
@@ -36,7 +36,7 @@ class Job:
         return guard
 
     def kept(self) -> dict[str, str]:
-        listed = JobFiles("job", str(self.home), ()).below("kept")
+        listed = JobFileReader("job", str(self.home), ()).below("kept")
         return {file.path.removeprefix("kept/before-generation-"): (self.home / file.path).read_text() for file in listed}
 
 

@@ -11,16 +11,16 @@ from typing import Any
 
 import pytest
 
-from keepstep.command.command_line import words
-from orchestrator.services.jobs.results.files import JobFiles
+from keepstep.command.command_line import split_command
+from orchestrator.services.jobs.results.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group
 from workers.agent.files import job_files
 from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import Outcome
-from workers.policy.model.group import Stage
-from workers.preparation.working_dir import home_of
+from workers.policy.model.group import CoordinatorState
+from workers.preparation.working_dir import job_home
 from workers.storage.folders import open_folder
 
 pytestmark = pytest.mark.slow
@@ -67,14 +67,14 @@ class Jobs:
         self.spec = replace(spec, restart=replace(spec.restart, resume=resume))
         asyncio.run(self._run())
         if spec.storage_url.startswith("s3:"):
-            shutil.rmtree(home_of(spec.storage_url, spec.job_id), ignore_errors=True)
+            shutil.rmtree(job_home(spec.storage_url, spec.job_id), ignore_errors=True)
         self.events = "\n".join(f"{event.reason}: {event.message}" for event in self.group.log.events)
         return self.group.result.outcome
 
     async def _run(self) -> None:
         running = Group(self.spec, self.patch)
         try:
-            await running.until(lambda: running.coordinator.group.stage is Stage.ENDED, within=100)
+            await running.until(lambda: running.coordinator.group.stage is CoordinatorState.ENDED, within=100)
             if running.coordinator.group.result.outcome is not Outcome.LOST:
                 await running.until(lambda: open_folder(self.spec.storage_url).size("outcome.json"))
             self.group = running.coordinator.group
@@ -83,7 +83,7 @@ class Jobs:
             await running.lose_agents()
 
     def download(self, path: str) -> bytes:
-        files = JobFiles(self.spec.job_id, self.spec.storage_url, self.spec.outputs)
+        files = JobFileReader(self.spec.job_id, self.spec.storage_url, self.spec.outputs)
         file = files.get(path)
         return b"".join(files.read(file, 0, file.bytes))
 
@@ -112,7 +112,7 @@ def test_a_retry_and_a_new_attempt_get_it_too(jobs: Jobs, storage: str, request:
 
 
 def test_a_script_that_fails_on_the_newest_gets_the_one_before(jobs: Jobs) -> None:
-    assert jobs.run(GROWING, FROM_NEWEST, command=tuple(words('cd . && exec python train.py "$@"'))) is Outcome.SUCCEEDED
+    assert jobs.run(GROWING, FROM_NEWEST, command=tuple(split_command('cd . && exec python train.py "$@"'))) is Outcome.SUCCEEDED
     assert jobs.download("work/result") == b"one"
     assert "step-2 is not used, because the script failed on it" in jobs.events
 

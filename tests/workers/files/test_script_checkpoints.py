@@ -13,12 +13,12 @@ import pytest
 from pydantic import ValidationError
 from safetensors.numpy import save
 
-from keepstep.command.command_line import add_arguments, words
-from keepstep.common.file_formats import is_whole
+from keepstep.command.command_line import add_arguments, split_command
+from keepstep.common.file_formats import is_complete_file
 from orchestrator.core.spec.job_spec import JobSpec
 from workers.files.checkpoint_watch import FOLDER_SETTLES_S, STALE_S, CheckpointWatch
 from workers.files.open_files import OpenFileLists
-from workers.files.script_checkpoints import Choice, OwnCheckpoints
+from workers.files.script_checkpoints import ResumeChoice, ScriptCheckpoints
 from workers.files.script_files import UNPACKED, ScriptFiles
 from workers.files.tree import Changed
 
@@ -40,8 +40,8 @@ class Script:
     def __init__(self, home: Path, when: str, keep_gb: float = 1, reaches_outside: bool = True) -> None:
         self.work, self.said, self.now = home / "work", list[str](), 1000
         self.work.mkdir(parents=True)
-        self.open = lambda: OwnCheckpoints(ScriptFiles(home, reaches_outside), when, lambda text, _: self.said.append(text))
-        self.watch = CheckpointWatch(self.open(), Choice(), keep_gb)
+        self.open = lambda: ScriptCheckpoints(ScriptFiles(home, reaches_outside), when, lambda text, _: self.said.append(text))
+        self.watch = CheckpointWatch(self.open(), ResumeChoice(), keep_gb)
 
     def save(self, files: dict[str, bytes]) -> None:
         self.now += 10
@@ -64,8 +64,8 @@ class Script:
     ("name", "data"), [("a.pt", ZIP), ("a.safetensors", save({"w": np.ones(9)})), ("a.json", b'{"step": 12}')], ids=range(3)
 )
 def test_a_known_format_shows_every_cut(name: str, data: bytes) -> None:
-    assert is_whole(io.BytesIO(data), name)
-    assert {is_whole(io.BytesIO(data[:size]), name) for size in range(4, len(data))} == {False}
+    assert is_complete_file(io.BytesIO(data), name)
+    assert {is_complete_file(io.BytesIO(data[:size]), name) for size in range(4, len(data))} == {False}
 
 
 @pytest.mark.parametrize(
@@ -204,7 +204,7 @@ def test_the_only_checkpoint_is_never_blamed(tmp_path: Path) -> None:
     script.save({"e1/model": b"weights"})
     script.look()
     (only,) = script.open().list_all(tick)
-    assert script.open().prepare(1, only.fingerprint, tick) == Choice(only)
+    assert script.open().prepare(1, only.fingerprint, tick) == ResumeChoice(only)
 
 
 @pytest.mark.parametrize("has_saved", [False, True])
@@ -255,7 +255,7 @@ def test_a_checkpoint_that_another_machine_finishes_stays(tmp_path: Path, monkey
 
 def test_a_file_that_another_node_has_open_never_replaces_the_backup(tmp_path: Path) -> None:
     script, other = Script(tmp_path, "last"), OpenFileLists(str(tmp_path), 0)
-    script.watch = CheckpointWatch(script.open(), Choice(), 1, other_nodes=OpenFileLists(str(tmp_path), 0))
+    script.watch = CheckpointWatch(script.open(), ResumeChoice(), 1, other_nodes=OpenFileLists(str(tmp_path), 0))
     other.publish(1, ["work/last/shard"])
     for data, names in ((b"\0whole", []), (b"\0the first half", ["work/last/shard"])):
         script.save({"last/shard": data})
@@ -318,7 +318,7 @@ def test_a_link_does_not_lead_out_of_a_container(tmp_path: Path) -> None:
     ],
 )
 def test_arguments_reach_the_program(command: str, end: list[str]) -> None:
-    assert add_arguments(words(command), ["a b"])[-len(end) :] == end
+    assert add_arguments(split_command(command), ["a b"])[-len(end) :] == end
 
 
 @pytest.mark.parametrize(

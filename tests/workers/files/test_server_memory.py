@@ -13,10 +13,10 @@ from unittest.mock import patch
 import pytest
 import xxhash
 
-from keepstep.snapshot.formats.checkpoint_format import MANIFEST, FileEntry, Manifest, frozen_file, manifest_bytes, rank_file
+from keepstep.snapshot.formats.checkpoint_format import MANIFEST, CheckpointManifest, FileEntry, encode_manifest, frozen_file, rank_file
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
-from orchestrator.errors import Refused, Unavailable
-from orchestrator.services.jobs.results.files import JobFiles
+from orchestrator.errors import RefusedError, Unavailable
+from orchestrator.services.jobs.results.files import JobFileReader
 from workers.checkpoint import catalog
 from workers.storage.folders import open_folder
 
@@ -49,7 +49,7 @@ def large(tmp_path: Path) -> Path:
 @pytest.mark.slow
 def test_a_large_manifest_of_format_1_opens_with_little_memory(large: Path, tmp_path: Path) -> None:
     stored = StoredCheckpoints()
-    (parsed,) = catalog.catalog(str(tmp_path / JOB))
+    (parsed,) = catalog.list_checkpoints(str(tmp_path / JOB))
     with little_memory():
         assert stored.listed(str(tmp_path / JOB), expected=True) == {str(large): parsed.record}
         assert stored.verify(str(large)) is None
@@ -69,8 +69,8 @@ def test_a_large_manifest_is_damaged_if_changed_but_not_if_reformatted(large: Pa
 def test_the_scan_finds_all_files_of_thousands_of_ranks(tmp_path: Path) -> None:
     names = [*map(rank_file, range(8192)), frozen_file("a" * 16, "b" * 16)]
     files = [FileEntry(name, 10 + number, f"{number:016x}", number, 5, "c" * 16) for number, name in enumerate(names)]
-    manifest = Manifest(JOB, 1, 2, 3, 8192, [[*range(8192)]], 4.5, 6.5, files, finite=False, ruined=True)
-    (tmp_path / MANIFEST).write_bytes(manifest_bytes(manifest))
+    manifest = CheckpointManifest(JOB, 1, 2, 3, 8192, [[*range(8192)]], 4.5, 6.5, files, finite=False, ruined=True)
+    (tmp_path / MANIFEST).write_bytes(encode_manifest(manifest))
     scanned, _ = catalog.read_manifest(open_folder(str(tmp_path)), scan=True)
     assert scanned == replace(manifest, nodes=[], files=[FileEntry(file.name, file.bytes, file.xxh3) for file in files])
 
@@ -78,16 +78,16 @@ def test_the_scan_finds_all_files_of_thousands_of_ranks(tmp_path: Path) -> None:
 def test_a_forged_list_of_outputs(tmp_path: Path) -> None:
     text = json.dumps({"files": [{"path": "ab/" * 10**6, "bytes": 0, "xxh3": "0" * 16}]})
     open_folder(str(tmp_path / "outputs")).write("model.json", [text.encode()])
-    with little_memory(), pytest.raises(Refused, match="damaged"):
-        JobFiles(JOB, str(tmp_path), ["model"]).below()
+    with little_memory(), pytest.raises(RefusedError, match="damaged"):
+        JobFileReader(JOB, str(tmp_path), ["model"]).below()
 
 
 def test_a_forged_index(tmp_path: Path) -> None:
     folder = open_folder(f"memory:/{tmp_path}")
     text = json.dumps({"versions": {"work/" + "ab/" * 10**6: {"generation": [1, 0], "written_ns": 0}}})
     folder.child("files").write("a.json", [text.encode()])
-    with little_memory(), pytest.raises(Refused, match="damaged"):
-        JobFiles(JOB, folder.url, ()).below()
+    with little_memory(), pytest.raises(RefusedError, match="damaged"):
+        JobFileReader(JOB, folder.url, ()).below()
     folder.remove_all()
 
 
@@ -97,9 +97,9 @@ def test_long_paths_count_by_their_memory(tmp_path: Path, monkeypatch: pytest.Mo
         (tmp_path / "work" / name).mkdir(parents=True)
         for number in range(250):
             (tmp_path / "work" / name / str(number)).touch()
-    files = JobFiles(JOB, str(tmp_path), ())
+    files = JobFileReader(JOB, str(tmp_path), ())
     assert len(files.below("work/short")) == 250
-    with pytest.raises(Refused, match="name a folder with fewer"):
+    with pytest.raises(RefusedError, match="name a folder with fewer"):
         files.below()
 
 
@@ -112,7 +112,7 @@ def test_too_many_folders_are_neither_damage_nor_an_empty_list(large: Path, limi
 
 def test_a_listing_stops_at_its_deadline(large: Path) -> None:
     with pytest.raises(TimeoutError, match="too long"):
-        catalog.catalog(str(large.parents[1]), scan=True, deadline=0.0)
+        catalog.list_checkpoints(str(large.parents[1]), scan=True, deadline=0.0)
 
 
 def test_a_bundle_is_opened_once_for_all_files_of_a_checkpoint(tmp_path: Path) -> None:
@@ -120,11 +120,11 @@ def test_a_bundle_is_opened_once_for_all_files_of_a_checkpoint(tmp_path: Path) -
     files = [FileEntry(name, 1, "c" * 16) for name in (rank_file(0), frozen)]
     path = tmp_path / f"{'0' * 64}.zip"
     with zipfile.ZipFile(path, "w") as bundle:
-        bundle.writestr(f"step/{MANIFEST}", manifest_bytes(Manifest(JOB, 1, 2, 3, 1, [[0]], 4.5, 6.5, files)))
+        bundle.writestr(f"step/{MANIFEST}", encode_manifest(CheckpointManifest(JOB, 1, 2, 3, 1, [[0]], 4.5, 6.5, files)))
         bundle.writestr(f"step/{rank_file(0)}", "x")
         bundle.writestr(f"frozen/{frozen}", "x")
     with patch("zipfile.ZipFile", wraps=zipfile.ZipFile) as opened:
-        assert catalog.inspect(f"{path}/step", 1) == 3
+        assert catalog.inspect_checkpoint(f"{path}/step", 1) == 3
     assert opened.call_count == 1
 
 

@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.accelerators.vendors import NVIDIA, node_vendor
+from keepstep.accelerators.vendors import NVIDIA, detect_vendor
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from workers.health import admission
-from workers.health.admission import Problem, run_check
+from workers.health.admission import AdmissionError, run_check
 from workers.health.storage_proof import check_storage, respond, respond_in_child
 from workers.storage.folders import open_folder
 
 
 def test_only_versions_that_differ_are_named() -> None:
-    own = admission.own_versions()
+    own = admission.local_versions()
     assert run_check("", admission.check_versions, own).ok
     found = run_check("", admission.check_versions, own | {"Ray": "2.1"})
     assert found.sentence == f"this machine has Ray {own['Ray']}, but the server has Ray 2.1; install Ray 2.1 on this machine"
@@ -29,20 +29,20 @@ def test_a_slow_answer_is_not_a_wrong_clock(their_time: float, ok: bool) -> None
 
 
 def test_ports() -> None:
-    with admission.listening("127.0.0.1") as ports:
+    with admission.listen_on_test_ports("127.0.0.1") as ports:
         admission.check_ports("127.0.0.1", ports)
-    with pytest.raises(Problem, match=f"cannot connect to port {ports[0]} "):
+    with pytest.raises(AdmissionError, match=f"cannot connect to port {ports[0]} "):
         admission.check_ports("127.0.0.1", ports)
 
 
-@pytest.mark.skipif(node_vendor() is not None, reason="needs a machine without a GPU driver")
+@pytest.mark.skipif(detect_vendor() is not None, reason="needs a machine without a GPU driver")
 def test_a_card_without_its_driver_or_library(tmp_path: Path) -> None:
     assert admission.check_gpus(None, tmp_path) == "no GPU"
     (card := tmp_path / "bus/pci/devices/0000:3b:00.0").mkdir(parents=True)
     (card / "vendor").write_text("0x10de\n")
     (card / "class").write_text("0x030200\n")
     assert [run_check("", admission.check_gpus, offered, tmp_path).ok for offered in (None, 0)] == [False, True]
-    with pytest.raises(Problem, match="NVML error"):
+    with pytest.raises(AdmissionError, match="NVML error"):
         admission.check_driver(NVIDIA, None)
 
 
@@ -57,7 +57,7 @@ def test_a_storage_check_leaves_nothing_behind(tmp_path: Path, name: str, ok: bo
 
 def test_a_mirror_in_one_direction_is_not_shared(tmp_path: Path) -> None:
     (node := tmp_path / "node").mkdir()
-    with pytest.raises(Problem, match="is not shared"):
+    with pytest.raises(AdmissionError, match="is not shared"):
         check_storage(str(node), lambda nonce: respond(str(shutil.copytree(node, tmp_path / "server")), nonce))
 
 
@@ -69,6 +69,6 @@ def test_a_nonce_cannot_name_another_file(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_bucket(s3_url: str) -> None:
     check_storage(s3_url, partial(respond_in_child, s3_url))
-    with pytest.raises(Problem, match="is not shared"):
+    with pytest.raises(AdmissionError, match="is not shared"):
         check_storage(s3_url, partial(respond, "s3://bucket/other"))
     assert open_folder(s3_url).files() == []

@@ -13,7 +13,7 @@ from workers.health import tracking
 from workers.health.config_files import load_config
 from workers.health.monitor import idle_gpus
 from workers.health.probes import devices
-from workers.health.probes.amdgpu import KFD, QUERIES, GpuProbe, read_memory
+from workers.health.probes.amdgpu import KFD, QUERIES, AmdGpuProbe, read_memory
 from workers.health.signals import SIGNALS
 
 DEVICE = {
@@ -45,7 +45,7 @@ def root(tmp_path: Path) -> Path:
 
 
 def test_what_the_probe_reads(root: Path) -> None:
-    reading = GpuProbe(str(root))(False)
+    reading = AmdGpuProbe(str(root))(False)
     assert reading["driver"] == {"": {"gpus": 2, "error": ""}}
     assert reading["gpu"]["1"] == {
         "pci": "0000:0a:00", "uuid": "GPU-000000000000000a", "name": "AMD Instinct MI300X", "busy_percent": 97, "memory_percent": 1,
@@ -59,12 +59,12 @@ def test_what_the_probe_reads(root: Path) -> None:
 
 def test_gpus_have_the_numbers_that_hip_gives_them(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ROCR_VISIBLE_DEVICES", "1")
-    assert {index: gpu["pci"] for index, gpu in GpuProbe(str(root))(False)["gpu"].items()} == {"0": "0000:0a:00"}
+    assert {index: gpu["pci"] for index, gpu in AmdGpuProbe(str(root))(False)["gpu"].items()} == {"0": "0000:0a:00"}
 
 
 def test_partitions_are_left_alone(root: Path) -> None:
     write(root / SECOND, {"current_compute_partition": "CPX"})
-    assert (idle_gpus(GpuProbe(str(root))(False), "", reserved=True), list(read_memory(str(root)))) == ([], ["0"])
+    assert (idle_gpus(AmdGpuProbe(str(root))(False), "", reserved=True), list(read_memory(str(root)))) == ([], ["0"])
 
 
 @pytest.mark.parametrize(
@@ -81,11 +81,11 @@ def test_partitions_are_left_alone(root: Path) -> None:
     ids=lambda value: "" if isinstance(value, bytes) else None,
 )
 def test_the_shipped_rules_apply(root: Path, file: str, content: bytes, polls: int, conditions: set[str]) -> None:
-    probe, state, rules = GpuProbe(str(root)), tracking.State(), load_config().rules
+    probe, state, rules = AmdGpuProbe(str(root)), tracking.HealthState(), load_config().rules
     for now in range(1000, 1005 + 5 * polls, 5):
-        state = tracking.advance(state, tracking.Poll(now, "boot", now, probe(False), frozenset(), []), rules)
+        state = tracking.apply_poll(state, tracking.HealthPoll(now, "boot", now, probe(False), frozenset(), []), rules)
         (root / file).write_bytes(content)
-    assert {one.type for one in tracking.conditions(state, rules)} - {"PageRetirementPending"} == conditions
+    assert {one.type for one in tracking.list_conditions(state, rules)} - {"PageRetirementPending"} == conditions
 
 
 def test_the_monitor_calls_the_probe_of_the_nodes_vendor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

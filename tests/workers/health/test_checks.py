@@ -11,10 +11,10 @@ from random import Random
 import pytest
 
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus
-from workers.health.check_runner import LOOPBACK, SOLO_CHECKS, CheckRunner, Rendezvous, agreed
-from workers.health.checks.known_results import CheckFailed, CheckOptions
-from workers.health.checks.pairing import Pair, check_in_pairs
-from workers.health.child_client import Child
+from workers.health.check_runner import LOOPBACK, SOLO_CHECKS, CheckRunner, Rendezvous, negotiate_rendezvous
+from workers.health.checks.known_results import CheckFailedError, CheckOptions
+from workers.health.checks.pairing import NodePair, check_in_pairs
+from workers.health.child_client import ProbeProcess
 from workers.health.config_files import load_config
 from workers.network.tcp_ports import PortBlock
 from workers.system.processes import SHM_ROOT, TMP_ROOT
@@ -47,7 +47,7 @@ def test_an_unusable_folder_missing_storage_and_slow_memory(folder: Path) -> Non
 
 @pytest.mark.slow
 def test_a_check_does_not_run_while_its_last_process_lives(folder: Path) -> None:
-    with closing(Child()) as survivor:
+    with closing(ProbeProcess()) as survivor:
         results = CheckRunner(CONFIG, "", killed={"disk": survivor}).run(CheckLevel.QUICK)
     assert [one.name for one in results if one.status is CheckStatus.UNKNOWN] == ["disk"]
 
@@ -66,14 +66,14 @@ def test_a_quick_check_of_several_gpus_includes_their_all_reduce(folder: Path) -
 
 @pytest.mark.slow
 def test_the_work_for_gpus_on_the_cpu() -> None:
-    from workers.health.checks.torch_checks import excused, exercise
+    from workers.health.checks.torch_checks import excuse_gpu_error, exercise_device
 
-    assert excused(RuntimeError("CUDA error: no kernel image is available"))["status"] == "skipped"
+    assert excuse_gpu_error(RuntimeError("CUDA error: no kernel image is available"))["status"] == "skipped"
     with pytest.raises(RuntimeError):
-        excused(RuntimeError("CUDA error: uncorrectable ECC error encountered"))
-    assert exercise(CheckOptions(), "cpu", batch=2) > 0
-    with pytest.raises(CheckFailed, match="wrong matrix product"):
-        exercise(CheckOptions(corrupt=True), "cpu", batch=2)
+        excuse_gpu_error(RuntimeError("CUDA error: uncorrectable ECC error encountered"))
+    assert exercise_device(CheckOptions(), "cpu", batch=2) > 0
+    with pytest.raises(CheckFailedError, match="wrong matrix product"):
+        exercise_device(CheckOptions(corrupt=True), "cpu", batch=2)
 
 
 @pytest.mark.slow
@@ -87,7 +87,7 @@ def test_a_partner_that_never_arrives_fails_the_pair() -> None:
 
 @pytest.mark.parametrize(("host", "gpus", "used"), [("b", 8, 8), ("b", 4, 4), ("b", 0, 0), ("a", 8, 0)])
 def test_a_pair_uses_as_many_gpus_as_both_machines_have(host: str, gpus: int, used: int) -> None:
-    assert agreed(Rendezvous("a", 1, 8), Rendezvous(host, 2, gpus)) == Rendezvous("a", 1, used)
+    assert negotiate_rendezvous(Rendezvous("a", 1, 8), Rendezvous(host, 2, gpus)) == Rendezvous("a", 1, used)
 
 
 def test_a_node_that_has_lost_an_idle_gpu_since_its_offer_is_not_blamed() -> None:
@@ -97,7 +97,7 @@ def test_a_node_that_has_lost_an_idle_gpu_since_its_offer_is_not_blamed() -> Non
 def verdicts(nodes: str, partners: str, bad: Collection[str], seed: int) -> str:
     """Nodes are letters, and x has no monitor. Return the first letter of each node's status."""
 
-    def run(pairs: list[Pair]) -> list[CheckResult]:
+    def run(pairs: list[NodePair]) -> list[CheckResult]:
         assert len({node for pair in pairs for node in pair}) == 2 * len(pairs)
         statuses = ["unknown" if "x" in pair else "failed" if set(pair) & set(bad) else "passed" for pair in pairs]
         return [CheckResult("network", CheckStatus(status), "") for status in statuses]

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from workers.health.check_runner import CHECKS
-from workers.health.config_files import EXAMPLES, InvalidFile, load_config, load_recording
-from workers.health.recording import Frame, difference, moment, patched
+from workers.health.config_files import EXAMPLES, HealthFileError, load_config, load_recording
+from workers.health.recording import Frame, apply_merge_patch, make_merge_patch, play_back_until
 from workers.health.rules import HealthConfig, Rule
 from workers.health.signals import SIGNALS
 
@@ -51,7 +51,7 @@ def written(folder: Path, text: str) -> Path:
 
 @pytest.mark.parametrize("text", BAD_RULES | BAD_RECORDINGS)
 def test_a_mistake_is_named(tmp_path: Path, text: str) -> None:
-    with pytest.raises(InvalidFile, match=f"{tmp_path}.*{re.escape((BAD_RULES | BAD_RECORDINGS)[text])}"):
+    with pytest.raises(HealthFileError, match=f"{tmp_path}.*{re.escape((BAD_RULES | BAD_RECORDINGS)[text])}"):
         (load_config if text in BAD_RULES else load_recording)(written(tmp_path, text))
 
 
@@ -65,15 +65,15 @@ def test_the_override_in_the_guide_changes_only_what_it_names(tmp_path: Path) ->
 
 def test_the_recording_in_the_guide_plays(tmp_path: Path) -> None:
     recording = load_recording(written(tmp_path, re.findall(r"```yaml\n(.*?)```", GUIDE, re.DOTALL)[0]))
-    moments = [moment(recording, at) for at in (0, 20, 70)]
+    moments = [play_back_until(recording, at) for at in (0, 20, 70)]
     assert [(len(one.lines), one.reading["gpu"]["0"].get("error")) for one in moments] == [(0, None), (1, "GpuIsLost"), (0, None)]
     assert moments[0].boot_id == moments[1].boot_id != moments[2].boot_id
 
 
 def test_a_difference_is_a_patch() -> None:
     old, new = {"a": {"same": 1, "gone": 2, "other": 3}, "b": {}}, {"a": {"same": 1, "other": 0}, "c": {"new": False}}
-    assert patched(old, difference(old, new)) == new
-    assert "same" not in difference(old, new)["a"]
+    assert apply_merge_patch(old, make_merge_patch(old, new)) == new
+    assert "same" not in make_merge_patch(old, new)["a"]
 
 
 def test_the_guide_names_everything() -> None:

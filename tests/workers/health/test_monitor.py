@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
-from keepstep.system.process_tree import descendants, os_state
+from keepstep.system.process_tree import list_descendants, read_process_state
 from workers.contract.health import HealthReport
 from workers.health.config_files import EXAMPLES, load_config, load_recording
 from workers.health.monitor import NodeMonitor, idle_gpus
-from workers.health.monitor_state import Memory, dump, load
-from workers.health.recording import Recording, moment
-from workers.health.tracking import Onset, State
+from workers.health.monitor_state import MonitorState, dump_monitor_state, load_monitor_state
+from workers.health.recording import Recording, play_back_until
+from workers.health.tracking import ConditionOnset, HealthState
 
 CONFIG = load_config()
 CLOCK = itertools.count(1e9, 5)
@@ -87,28 +87,31 @@ def test_nvml_hangs_and_comes_back() -> None:
 
 
 def test_a_drill_leaves_real_conditions_alone() -> None:
-    real = State(onsets={("RowRemapFailed", "GPU 1"): Onset(1.0, "", "real", "")})
-    with closing(NodeMonitor(CONFIG, "", dump(Memory(real)))) as monitor:
+    real = HealthState(onsets={("RowRemapFailed", "GPU 1"): ConditionOnset(1.0, "", "real", "")})
+    with closing(NodeMonitor(CONFIG, "", dump_monitor_state(MonitorState(real)))) as monitor:
         for recording in (load_recording(EXAMPLES / "healthy.yaml"), None):
             report = poll(monitor, recording)
             assert report.conditions[0].message == "real"
-        assert "0000:3b:00" not in load(report.memory).recorded.slots
+        assert "0000:3b:00" not in load_monitor_state(report.memory).recorded.slots
 
 
 def test_a_hanging_child_ends_with_a_killed_monitor() -> None:
-    program = "from workers.health.child_client import Child; c = Child(); c.send('child.play', 0, True); print(flush=True); input()"
+    program = (
+        "from workers.health.child_client import ProbeProcess; c = ProbeProcess(); c.send('child.play', 0, True); print(flush=True); "
+        "input()"
+    )
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
         parent.stdout.readline()
-        (child,) = descendants(parent.pid)
+        (child,) = list_descendants(parent.pid)
         parent.kill()
-    eventually(lambda: os_state(child) in (None, "Z"))
+    eventually(lambda: read_process_state(child) in (None, "Z"))
 
 
 @pytest.mark.slow
 def test_a_recording_of_this_machine_can_be_played(tmp_path: Path) -> None:
     command = [str(Path(sys.executable).with_name("keepstep")), "record", str(tmp_path / "node.yaml"), "--seconds", "0"]
     subprocess.run(command, check=True)
-    reading = moment(load_recording(tmp_path / "node.yaml"), 1e6).reading
+    reading = play_back_until(load_recording(tmp_path / "node.yaml"), 1e6).reading
     assert 0 < reading["host"][""]["memory_percent"] <= 100
     assert reading["disk"]["/dev/shm"]["read_only"] is False
 

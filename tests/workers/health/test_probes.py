@@ -11,20 +11,20 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.system.process_tree import children
-from workers.health.child_client import Child, Probe
+from keepstep.system.process_tree import list_children
+from workers.health.child_client import IsolatedProbe, ProbeProcess
 from workers.health.probes.host import HostProbe
-from workers.health.probes.kernel_log import parse
+from workers.health.probes.kernel_log import parse_kmsg
 from workers.health.probes.nvml import QUERIES
 from workers.health.signals import SIGNALS
-from workers.health.tracking import LogLine
+from workers.health.tracking import KernelLogLine
 
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
 def test_gpus_are_read_through_nvidias_binding(tmp_path: Path) -> None:
     subprocess.run(["cc", "-shared", "-fPIC", "-o", tmp_path / "libnvidia-ml.so.1", Path(__file__).with_name("nvml_library.c")], check=True)
     readings = []
-    with closing(Child({"LD_LIBRARY_PATH": str(tmp_path)})) as child:
+    with closing(ProbeProcess({"LD_LIBRARY_PATH": str(tmp_path)})) as child:
         for release in (False, True, False):
             child.send("probes.nvml.read_gpus", release)
             readings.append(child.result(60))
@@ -40,11 +40,11 @@ def test_gpus_are_read_through_nvidias_binding(tmp_path: Path) -> None:
 
 
 def test_a_probe_counts_failures_and_leaves_no_process() -> None:
-    before, probe = set(children()), Probe(timeout_s=0)
+    before, probe = set(list_children()), IsolatedProbe(timeout_s=0)
     for count in (1, 2):
         assert (probe.read(0, "child.play", {}, True), probe.status["timeouts"]) == ({}, count)
     assert (probe.read(60, "probes.host.read_disks", None), probe.status["failures"], probe.status["timeouts"]) == ({}, 3, 0)
-    assert set(children()) <= before
+    assert set(list_children()) <= before
 
 
 def write(root: Path, files: dict[str, str]) -> None:
@@ -87,4 +87,4 @@ def test_a_real_file_system_fills_up_and_turns_read_only(tmp_path: Path) -> None
 
 def test_records_of_the_kernel_log() -> None:
     records = b"4,339,5000000,-,caller=T1;NVRM: a;b\n SUBSYSTEM=pci\n6,340,7000000,c;\xff\n6,341,70"
-    assert parse(records, now=10) == [LogLine(339, 5, "NVRM: a;b"), LogLine(340, 3, "\ufffd")]
+    assert parse_kmsg(records, now=10) == [KernelLogLine(339, 5, "NVRM: a;b"), KernelLogLine(340, 3, "\ufffd")]

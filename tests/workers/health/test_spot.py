@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.core.model.entities import NodeState, Wish, World
+from orchestrator.core.model.entities import ClusterView, NodeState, Wish
 from orchestrator.core.nodes.availability import apply_cordons
-from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
+from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
 from orchestrator.core.nodes.records import NodeRecord
 from tests.orchestrator.make import NOW, node
 from tests.workers.health.metadata import Metadata, metadata
@@ -53,17 +53,17 @@ def test_a_notice_is_found_and_outlasts_a_broken_service(cloud: str, seconds: fl
 )
 def test_the_firmware_names_the_cloud(tmp_path: Path, name: str, text: str, cloud: str | None) -> None:
     (tmp_path / name).write_text(f"{text}\n")
-    assert spot.detect(tmp_path) == cloud
+    assert spot.detect_cloud(tmp_path) == cloud
 
 
 def test_notices_drain_any_number_of_nodes_until_these_are_gone() -> None:
     nodes, records = [node(f"n{number}") for number in range(4)], dict[str, NodeRecord]()
 
     def look(notice: SpotNotice | None, now: float) -> list[tuple[Wish, float | None]]:
-        plan = plan_nodes(NodeWorld(records, nodes, reports={n.name: HealthReport((), "", now, notice=notice) for n in nodes}), now)
+        plan = plan_nodes(NodePlanInput(records, nodes, reports={n.name: HealthReport((), "", now, notice=notice) for n in nodes}), now)
         assert not plan.alarms
         records.update({change.record.name: change.record for change in plan.changes})
-        return [(n.wish, n.deadline) for n in apply_cordons(World((), {}, {}, tuple(nodes)), records, now).nodes or ()]
+        return [(n.wish, n.deadline) for n in apply_cordons(ClusterView((), {}, {}, tuple(nodes)), records, now).nodes or ()]
 
     assert look(SpotNotice("it ends", 120), NOW) == look(None, NOW + 5) == [(Wish.DRAINING, NOW + 120)] * 4
     nodes[0] = replace(nodes[0], state=NodeState.UNREACHABLE)

@@ -9,8 +9,8 @@ import pytest
 
 from workers.health import tracking
 from workers.health.config_files import load_config
-from workers.health.monitor_state import Memory, dump, load
-from workers.health.tracking import LogLine, Poll, State
+from workers.health.monitor_state import MonitorState, dump_monitor_state, load_monitor_state
+from workers.health.tracking import HealthPoll, HealthState, KernelLogLine
 
 RULES = load_config().rules
 PCI = ("0000:1b:00", "0000:3b:00")
@@ -33,16 +33,16 @@ class Node:
     """Shows its whole kernel log at every poll, as it does to a new monitor."""
 
     def __init__(self) -> None:
-        self.state, self.rules, self.now, self.booted_at = State(), dict(RULES), 1e6, 0.0
+        self.state, self.rules, self.now, self.booted_at = HealthState(), dict(RULES), 1e6, 0.0
         self.lines: list[tuple[float, str]] = []
 
     def poll(self, reading: dict[str, Any] | None = None, times: int = 1, unreadable: tuple[str, ...] = ()) -> dict[str, str]:
         for _ in range(times):
             self.now += 5
-            lines = [LogLine(number, self.now - at, text) for number, (at, text) in enumerate(self.lines)]
+            lines = [KernelLogLine(number, self.now - at, text) for number, (at, text) in enumerate(self.lines)]
             read = gpu() if reading is None else reading
-            poll = Poll(self.now, str(self.booted_at), self.now - self.booted_at, read, frozenset(unreadable), lines)
-            self.state = tracking.advance(self.state, poll, self.rules)
+            poll = HealthPoll(self.now, str(self.booted_at), self.now - self.booted_at, read, frozenset(unreadable), lines)
+            self.state = tracking.apply_poll(self.state, poll, self.rules)
         return {one.type: one.action for one in self.conditions}
 
     def log(self, *lines: str, age_s: float = 0) -> dict[str, str]:
@@ -51,17 +51,17 @@ class Node:
 
     @property
     def conditions(self) -> list[Any]:
-        return tracking.conditions(self.state, self.rules)
+        return tracking.list_conditions(self.state, self.rules)
 
     def restart_monitor(self) -> None:
-        self.state = load(dump(Memory(self.state))).real
+        self.state = load_monitor_state(dump_monitor_state(MonitorState(self.state))).real
 
     def reboot(self) -> None:
         self.restart_monitor()
         self.booted_at, self.lines = self.now, []
 
     def clear(self, condition_type: str | None = None) -> None:
-        self.state = tracking.clear(self.state, condition_type, self.rules)
+        self.state = tracking.clear_conditions(self.state, condition_type, self.rules)
 
 
 @pytest.fixture
@@ -157,7 +157,7 @@ def test_old_lines_count_only_on_a_node_that_was_watched_before(node: Node) -> N
 def test_doubt_ends_when_the_signal_cannot_be_read(node: Node) -> None:
     node.poll(gpu(slowdown_bits=0x08))
     node.poll({"driver": {"": {"error": "Unknown"}}})
-    assert not tracking.in_doubt(node.state, node.rules)
+    assert not tracking.has_pending_fault(node.state, node.rules)
 
 
 def test_a_new_monitor_does_not_count_lines_again(node: Node) -> None:
@@ -187,19 +187,19 @@ def test_a_condition_needs_polls_in_a_row_to_begin_and_to_end(node: Node) -> Non
 
 def test_new_samples_do_not_change_the_stored_state(node: Node) -> None:
     node.poll(disk(9) | gpu(), times=12)
-    stored = dump(Memory(node.state))
+    stored = dump_monitor_state(MonitorState(node.state))
     node.poll(disk(8) | gpu(slowdown_bits=0x08))
     node.log("usb 1-1: new device")
-    assert dump(Memory(node.state)) == stored
+    assert dump_monitor_state(MonitorState(node.state)) == stored
 
 
 def test_links_may_be_down_for_a_while_after_a_boot(node: Node) -> None:
     node.poll(gpu(nvlinks=18))
     node.reboot()
     assert node.poll(gpu(nvlinks=0), times=119) == {}
-    assert tracking.in_doubt(node.state, node.rules)
+    assert tracking.has_pending_fault(node.state, node.rules)
     assert node.poll(gpu(nvlinks=0)) == {"NvlinkDown": "drain"}
-    assert not tracking.in_doubt(node.state, node.rules)
+    assert not tracking.has_pending_fault(node.state, node.rules)
 
 
 @pytest.mark.parametrize(("reading", "unreadable"), [({}, ("gpu",)), (gpu(), ())], ids=["probe", "value"])
@@ -235,14 +235,14 @@ def test_changed_rules_apply_to_conditions_that_hold(node: Node) -> None:
 
 @pytest.mark.parametrize("text", ["", "[]", '{"real": 1}'])
 def test_a_damaged_memory_is_an_empty_one(text: str) -> None:
-    assert load(text) == Memory()
+    assert load_monitor_state(text) == MonitorState()
 
 
 def test_an_xid_from_nvml_does_not_count_again_when_the_log_becomes_readable() -> None:
     node = Node()
     node.lines.append((node.now - 1, xid(13)))
-    poll = Poll(node.now, str(node.booted_at), node.now, gpu(), xid_events=[xid(13, "from an NVML event")])
-    node.state = tracking.advance(node.state, poll, node.rules)
+    poll = HealthPoll(node.now, str(node.booted_at), node.now, gpu(), xid_events=[xid(13, "from an NVML event")])
+    node.state = tracking.apply_poll(node.state, poll, node.rules)
     node.restart_monitor()
     node.now += tracking.BURST_S
     assert node.poll() == {"XidApplication": "record"}

@@ -18,7 +18,7 @@ from tests.workers.make import GENERATION, NOTHING, order, spec
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import Origin
 from workers.launchers.rank_environment import launcher_environment, rank_environment
-from workers.network.interfaces import interface_of
+from workers.network.interfaces import find_interface
 
 TORCHRUN = {
     "RANK": "3",
@@ -278,9 +278,9 @@ def test_an_interface_is_found_by_the_address_that_it_carries() -> None:
     for name, addresses in carried.items():
         for found in addresses:
             if found.family == socket.AF_INET:
-                assert interface_of(found.address) == name
-    assert interface_of("127.0.0.9") == "lo"
-    assert interface_of("203.0.113.7") is None
+                assert find_interface(found.address) == name
+    assert find_interface("127.0.0.9") == "lo"
+    assert find_interface("203.0.113.7") is None
 
 
 def test_role_rank_is_the_rank_as_torchrun_gives_it() -> None:

@@ -16,12 +16,12 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.common.validation.secret_masking import Mask
+from keepstep.common.validation.secret_masking import SecretMask
 from tests.workers.local_agents import led, led_spec
 from workers.logs import capture as logs
 from workers.logs import parts as log_parts
 from workers.logs.capture import TAIL_BYTES, TAIL_LINES, LogPump, log_name
-from workers.logs.retention import CHECK_BYTES, GONE, RetentionSchedule, remove_old
+from workers.logs.retention import CHECK_BYTES, GONE, RetentionSchedule, remove_old_logs
 from workers.logs.timestamps import RECORD, read_times
 
 Problems = list[tuple[int, str]]
@@ -34,7 +34,7 @@ def problems() -> Problems:
 
 @pytest.fixture
 def pump(problems: Problems) -> Iterator[LogPump]:
-    made = LogPump(lambda rank, text: problems.append((rank, text)), Mask(()))
+    made = LogPump(lambda rank, text: problems.append((rank, text)), SecretMask(()))
     yield made
     for rank in range(4):
         made.close(rank)
@@ -241,7 +241,7 @@ def test_the_oldest_logs_of_a_rank_go_where_all_take_too_much(tmp_path: Path, be
             part.touch()
             os.truncate(part, size)
     for _ in range(2):  # again nothing more goes
-        remove_old(tmp_path, [3, 4], len(before))
+        remove_old_logs(tmp_path, [3, 4], len(before))
         left = [(size_of(path), size_of(path.with_name("rank-3.log.1"))) for path in made]
         expected = [(len(GONE), 0) if n < gone and max(sizes) > len(GONE) else sizes for n, sizes in enumerate(before)]
         assert left == expected
@@ -260,7 +260,7 @@ def test_times_count_toward_the_size_and_go_with_their_log(tmp_path: Path) -> No
     for end in ("", ".1", ".times", ".1.times"):
         Path(f"{log}{end}").touch()
         os.truncate(f"{log}{end}", 2 * log_parts.PART_BYTES)
-    remove_old(tmp_path, [0], 1)
+    remove_old_logs(tmp_path, [0], 1)
     assert [file.read_bytes() for file in log.parent.iterdir()] == [GONE]
 
 

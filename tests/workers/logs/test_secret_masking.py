@@ -15,8 +15,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keepstep.common.validation.secret_masking import Mask, Stream
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.common.validation.secret_masking import SecretMask, StreamMasker
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import ErrorReport
 from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.slots import StoredSnapshot
@@ -24,7 +24,7 @@ from orchestrator.core.spec.job_spec import MAX_SECRETS_BYTES
 from tests.workers.local_agents import led, led_spec
 from tests.workers.local_ranks import ranked
 from tests.workers.make import spec
-from workers.contract.agent_messages import AgentStatus, CheckpointProblem, FetchStatus, ProcessStack, RankStacks, Unfit
+from workers.contract.agent_messages import AgentStatus, CheckpointProblem, FetchStatus, ProcessStack, RankStacks, RestoreRejection
 from workers.contract.messages import RankReport, RankState
 from workers.contract.secrets import Secrets
 from workers.logs.capture import LogPump
@@ -35,8 +35,8 @@ values = st.lists(st.text("abc", min_size=1, max_size=9), min_size=1, max_size=3
 chunks = st.lists(st.one_of(st.binary(max_size=12), st.text("abc", max_size=12).map(str.encode)), max_size=12)
 
 
-def streamed(mask: Mask, parts: list[bytes]) -> bytes:
-    stream = Stream(mask)
+def streamed(mask: SecretMask, parts: list[bytes]) -> bytes:
+    stream = StreamMasker(mask)
     return b"".join([*map(stream.feed, parts), stream.end()])
 
 
@@ -47,7 +47,7 @@ def test_no_secret_passes_at_any_chunk_boundary(hidden: list[str], parts: list[b
     whole = b"".join(parts)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(whole)), max_size=20)))
     cut = [whole[a:b] for a, b in zip([0, *cuts], [*cuts, len(whole)], strict=True)]
-    out = streamed(Mask(hidden), cut)
+    out = streamed(SecretMask(hidden), cut)
     assert not [value for value in hidden if len(value) >= 6 and value.encode() in out]
 
 
@@ -55,11 +55,11 @@ def test_no_secret_passes_at_any_chunk_boundary(hidden: list[str], parts: list[b
 @given(chunks)
 def test_what_holds_no_value_comes_out_as_it_went_in(parts: list[bytes]) -> None:
     whole = b"".join(parts)
-    assert streamed(Mask(["zebra-crossing"]), parts) == whole
+    assert streamed(SecretMask(["zebra-crossing"]), parts) == whole
 
 
 def test_only_the_start_of_a_value_is_held_back() -> None:
-    stream = Stream(Mask(["password123"]))
+    stream = StreamMasker(SecretMask(["password123"]))
     assert stream.feed(b"no line end, pass") == b"no line end, "
     assert stream.feed(b"word: ") == b"password: "
     assert stream.feed(b"password12") == b""
@@ -73,19 +73,19 @@ def test_only_the_start_of_a_value_is_held_back() -> None:
     [VALUE, repr(VALUE), ascii(VALUE), json.dumps({"k": VALUE}), quote(VALUE, safe=""), base64.b64encode(VALUE.encode()).decode()],
 )
 def test_usual_spellings_are_values_too(text: str) -> None:
-    masked = Mask([VALUE]).text(f"<{text}>")
+    masked = SecretMask([VALUE]).text(f"<{text}>")
     assert "***" in masked
     assert "4f9a" not in masked
 
 
 def test_each_line_of_a_long_key_is_a_value() -> None:
-    assert Mask(["-----BEGIN KEY-----\nMIIEabcdef\nxyz\n"]).text("  MIIEabcdef\nxyz") == "  ***\nxyz"
+    assert SecretMask(["-----BEGIN KEY-----\nMIIEabcdef\nxyz\n"]).text("  MIIEabcdef\nxyz") == "  ***\nxyz"
 
 
 @pytest.mark.parametrize("shown", ["hunter2%40home", "hunter2@home", "postgresql://me:hunter2%40home@db/x"])
 def test_the_password_of_a_url_is_a_value(shown: str) -> None:
-    assert Mask(["postgresql://me:hunter2%40home@db/x"]).text(f"({shown})") == "(***)"
-    assert Mask(["http://[::1"]).text("http://[::1") == "***", "no URL, hidden as a whole"
+    assert SecretMask(["postgresql://me:hunter2%40home@db/x"]).text(f"({shown})") == "(***)"
+    assert SecretMask(["http://[::1"]).text("http://[::1") == "***", "no URL, hidden as a whole"
 
 
 def status_with(text: str) -> AgentStatus:
@@ -103,11 +103,11 @@ def status_with(text: str) -> AgentStatus:
         stopped=False,
         pinned={0: 5},
         incarnation=name,
-        inbox=InboxAddress(name, 1, name),
+        inbox=PeerAddress(name, 1, name),
         problem=text,
         ranks=(report,),
         holdings=(StoredSnapshot(0, 5, 0, 0, False, False, True, text),),
-        staged={name: CheckpointProblem(Unfit.DAMAGED, text), "other": None},
+        staged={name: CheckpointProblem(RestoreRejection.DAMAGED, text), "other": None},
         metrics={text: 0.5},
         missing_files=(name,),
         stacks=(stacks,),
@@ -117,9 +117,9 @@ def status_with(text: str) -> AgentStatus:
 
 
 def test_an_agent_status_has_its_texts_masked_but_not_its_names() -> None:
-    assert Mask([VALUE]).message(status_with(f"it is {VALUE}!")) == status_with("it is ***!")
+    assert SecretMask([VALUE]).message(status_with(f"it is {VALUE}!")) == status_with("it is ***!")
     status = status_with(VALUE)
-    assert Mask([]).message(status) is status
+    assert SecretMask([]).message(status) is status
 
 
 def test_a_path_or_a_file_that_is_called_like_a_value_is_still_found(tmp_path: Path) -> None:
@@ -145,7 +145,7 @@ def test_secrets_survive_pickling_and_are_not_seen_in_it() -> None:
 
 
 def test_logs_and_tail_hide_a_value_that_comes_in_pieces(tmp_path: Path) -> None:
-    pump = LogPump(lambda rank, text: None, Mask(["hunter2-hunter2"]))
+    pump = LogPump(lambda rank, text: None, SecretMask(["hunter2-hunter2"]))
     end = pump.open(0, tmp_path / "rank-0.log")
     for piece in (b"the password is hunter2", b"-hunter2\nand ends with hunter2-h"):
         os.write(end, piece)

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.common.validation.secret_masking import Mask
+from keepstep.common.validation.secret_masking import SecretMask
 from keepstep.protocol.status_page import MAX_STEP
 from keepstep.rank.reporting.metric_buffer import MetricBuffer
-from workers.metrics.history import History
+from workers.metrics.history import SegmentStore
 from workers.metrics.recorder import MetricRecorder
-from workers.metrics.series import Series
+from workers.metrics.series import SeriesArray
 
 
 class Node:
@@ -25,7 +25,7 @@ class Node:
         self.restart_rank(1)
 
     def restart_agent(self) -> None:
-        self.recorder = MetricRecorder(self.shm, self.storage, self.attempt, Mask(["hunter2hunter2"]).text)
+        self.recorder = MetricRecorder(self.shm, self.storage, self.attempt, SecretMask(["hunter2hunter2"]).text)
 
     def restart_rank(self, generation: int) -> None:
         self.buffer = MetricBuffer(self.shm, generation, lambda key, _: self.warnings.add(key))
@@ -34,9 +34,9 @@ class Node:
         for step in steps:
             self.buffer.append(step, 1e9 + step / 4, metrics(step))
 
-    def read(self, first: int = 0, last: int = MAX_STEP, points: int = 10_000) -> dict[str, Series]:
+    def read(self, first: int = 0, last: int = MAX_STEP, points: int = 10_000) -> dict[str, SeriesArray]:
         self.recorder.flush()
-        return History(self.storage).overview((), first, last, points)
+        return SegmentStore(self.storage).overview((), first, last, points)
 
 
 @pytest.fixture

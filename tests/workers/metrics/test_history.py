@@ -22,16 +22,16 @@ from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.metrics.recording import Node
 from tests.workers.metrics.recording import node as node  # a fixture
 from workers.metrics import history, recorder
-from workers.metrics.history import History
-from workers.metrics.segment import Damaged, decode
-from workers.metrics.series import COUNT, MAX, MEAN, MIN, STEP, Series, coarsen, from_values, level_for
+from workers.metrics.history import SegmentStore
+from workers.metrics.segment import DamagedSegmentError, decode_segment
+from workers.metrics.series import COUNT, MAX, MEAN, MIN, STEP, SeriesArray, build_series, choose_level, coarsen_series
 
 NAN = math.nan
 
 
-def series_of(values: dict[int, float]) -> Series:
+def series_of(values: dict[int, float]) -> SeriesArray:
     steps = np.array([*values], float)
-    return from_values(steps, 1e9 + steps / 4, np.array([*values.values()], float))
+    return build_series(steps, 1e9 + steps / 4, np.array([*values.values()], float))
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def series_of(values: dict[int, float]) -> Series:
 )
 def test_buckets(values: dict[int, float], points: int, expected: list[list[float]]) -> None:
     series = series_of(values)
-    np.testing.assert_equal(coarsen(series, level_for(series, points))[:, [STEP, MEAN, MIN, MAX]], expected)
+    np.testing.assert_equal(coarsen_series(series, choose_level(series, points))[:, [STEP, MEAN, MIN, MAX]], expected)
 
 
 @pytest.mark.slow
@@ -67,7 +67,9 @@ def test_any_range_equals_the_steps_that_count_after_restarts_and_rollbacks(node
             found = node.read(first, last, points)
             for name in ("loss", "rare"):
                 series = series_of({at: values[name] for at, values in truth.items() if name in values and first <= at <= last})
-                np.testing.assert_allclose(found.get(name, series[:0]), coarsen(series, level_for(series, points)), rtol=0, atol=1e-5)
+                np.testing.assert_allclose(
+                    found.get(name, series[:0]), coarsen_series(series, choose_level(series, points)), rtol=0, atol=1e-5
+                )
     assert os.listdir(node.shm) == ["metrics-12"]
 
 
@@ -109,7 +111,7 @@ def test_the_buffer_bridges_an_outage_until_it_is_full_and_then_wraps(node: Node
     node.train(range(fit + 2, 4000), wide)
     assert sum(map(len, node.read().values())) <= history.MAX_ANSWER
     for name in ("0", "99"):
-        found = History(node.storage).overview([name], 0, MAX_STEP, 10_000)[name]
+        found = SegmentStore(node.storage).overview([name], 0, MAX_STEP, 10_000)[name]
         assert found[:, STEP].tolist() == found[:, MEAN].tolist() == [*range(1, fit + 1), *range(fit + 2, 4000)]
 
 
@@ -122,7 +124,7 @@ def test_old_segments_merge_into_buckets_that_keep_spikes(node: Node, monkeypatc
         node.train(range(generation * 50 + 1, generation * 50 + 61), lambda step: {"loss": 99 if step == 77 else 1})
         node.read()
         assert len(os.listdir(folder)) <= 5
-    History(node.storage).write(1, 0, 1, {"loss": series_of({1: 1000})})  # a late writer, or an interrupted merge
+    SegmentStore(node.storage).write(1, 0, 1, {"loss": series_of({1: 1000})})  # a late writer, or an interrupted merge
     found = node.read()["loss"]
     assert (found[:, COUNT].sum(), found[:, MAX].max()) == (1010, 99)
     assert found[-210:, STEP].tolist() == [*range(801, 1011)]
@@ -186,7 +188,7 @@ def test_the_last_values_arrive_although_shared_memory_is_removed(node: Node, mo
     shutil.rmtree(node.shm)
     node.recorder.start()
     node.recorder.settle()
-    assert len(History(node.storage).page((), 0)[0]["loss"]) == 2
+    assert len(SegmentStore(node.storage).page((), 0)[0]["loss"]) == 2
 
 
 def test_hanging_storage_blocks_neither_rank_nor_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,11 +207,11 @@ def test_hanging_storage_blocks_neither_rank_nor_agent(tmp_path: Path, monkeypat
 
 def test_a_huge_index_is_not_parsed() -> None:
     blocks = [zlib.compress(data) for data in (b"[" + b" " * 1_000_000 + b"]", b"")]
-    with pytest.raises(Damaged):
-        decode(io.BytesIO(b"".join(len(block).to_bytes(4) + block for block in blocks)).read, summary=True)
+    with pytest.raises(DamagedSegmentError):
+        decode_segment(io.BytesIO(b"".join(len(block).to_bytes(4) + block for block in blocks)).read, summary=True)
 
 
 def test_a_segment_that_repeats_a_step_cannot_enlarge_an_answer(tmp_path: Path) -> None:
-    stored = History(str(tmp_path))
+    stored = SegmentStore(str(tmp_path))
     stored.write(1, 0, 1, {"loss": series_of({1: 1}).repeat(1000, axis=0)})
     assert len(stored.overview((), 0, MAX_STEP, 10)["loss"]) == 1

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from tests.workers.metrics.trainings import STEPS, Array, Recipe, Training, recipes
-from workers.metrics.loss_jumps import WINDOWS, Jump, Resume, find_jumps, is_loss
-from workers.metrics.series import Series, from_values
+from workers.metrics.loss_jumps import WINDOWS, LossJump, ResumePoint, find_jumps, is_loss
+from workers.metrics.series import SeriesArray, build_series
 
 AT, NEW = 200, WINDOWS[-1]
 NUMBERS = np.arange(1.0, AT + NEW + 1)
@@ -21,15 +21,15 @@ TREND = 1 + 4 * np.exp(-NUMBERS / 30)
 LOSS, RESHUFFLED = TREND * (1 + 0.03 * NOISE)
 PAST, NEXT = LOSS[:AT], LOSS[AT:]
 SWING = 0.01 + np.square(NUMBERS - AT + 0.3)
-RESUME = Resume(AT)
+RESUME = ResumePoint(AT)
 
 
-def series(values: Sequence[float] | Array, first: int = 1) -> Series:
+def series(values: Sequence[float] | Array, first: int = 1) -> SeriesArray:
     steps = np.arange(len(values), dtype=float) + first
-    return from_values(steps, steps, np.array(values, np.float32).astype(float))
+    return build_series(steps, steps, np.array(values, np.float32).astype(float))
 
 
-def jumps(name: str, old: Sequence[float] | Array, new: Sequence[float] | Array, resume: Resume = RESUME) -> list[Jump]:
+def jumps(name: str, old: Sequence[float] | Array, new: Sequence[float] | Array, resume: ResumePoint = RESUME) -> list[LossJump]:
     return find_jumps({name: series(old)}, {name: series(new, resume.step + 1)}, resume)
 
 
@@ -75,13 +75,13 @@ def test_any_length_of_history_will_do() -> None:
     for at in range(45):
         for name, values in (("loss", LOSS), ("loss", 0 * LOSS)):
             for lost, new in ((0, 0), (0, 1), (2, 2), (0, NEW), (3, 8)):
-                assert jumps(name, values[: at + lost], values[at : at + new], Resume(at, [at - 1])) == []
+                assert jumps(name, values[: at + lost], values[at : at + new], ResumePoint(at, [at - 1])) == []
 
 
 def test_a_wrong_resume_does_not_excuse_the_next() -> None:
     twice = np.tile(LOSS[:100], 2)
     assert not jumps("loss", twice, LOSS[:NEW])
-    assert jumps("loss", twice, LOSS[:NEW], Resume(AT, earlier=[100]))
+    assert jumps("loss", twice, LOSS[:NEW], ResumePoint(AT, earlier=[100]))
 
 
 def test_stages_are_not_compared() -> None:
@@ -109,7 +109,7 @@ def kills(recipe: Recipe, steps: Sequence[int], kinds: Sequence[str]) -> Iterato
     for step in sorted(steps):
         parts.append(training.train(step - training.steps)["loss"])
         for kind in kinds:
-            yield kind, bool(find_jumps({"loss": np.concatenate(parts)}, RESUMES[kind](training).train(NEW), Resume(step)))
+            yield kind, bool(find_jumps({"loss": np.concatenate(parts)}, RESUMES[kind](training).train(NEW), ResumePoint(step)))
 
 
 @pytest.mark.slow

@@ -11,8 +11,8 @@ import pytest
 from tests.workers.metrics.recording import Node
 from tests.workers.metrics.recording import node as node  # a fixture
 from tests.workers.metrics.trainings import Recipe, Training, recipes
-from workers.metrics.loss_rises import RiseWatch
-from workers.metrics.series import from_values
+from workers.metrics.loss_rises import LossRiseWatch
+from workers.metrics.series import build_series
 
 FALLS = np.linspace(1, 0.6, 130)
 Reports = Iterator[dict[str, float]]
@@ -20,8 +20,8 @@ Reports = Iterator[dict[str, float]]
 
 def find_rises(**curves: np.ndarray) -> list[int]:
     """Return the last good steps. The values arrive in pieces that overlap, as from a recorder."""
-    watch, steps = RiseWatch(0), np.arange(1.0, max(map(len, curves.values())) + 1)
-    series = {name: from_values(steps, steps, values) for name, values in curves.items()}
+    watch, steps = LossRiseWatch(0), np.arange(1.0, max(map(len, curves.values())) + 1)
+    series = {name: build_series(steps, steps, values) for name, values in curves.items()}
     rises = (watch.add({name: each[:end] for name, each in series.items()}) for end in range(70, len(steps) + 70, 70))
     return [rise.good_step for rise in rises if rise]
 
@@ -101,6 +101,6 @@ def test_no_alarm_for_a_gan_or_rl(train: Callable[[np.random.Generator], Reports
 @pytest.mark.parametrize("chosen", [recipes()[7::20], pytest.param(recipes(), marks=pytest.mark.exhaustive)])
 def test_no_alarm_for_a_restarted_schedule(chosen: list[Recipe]) -> None:
     for recipe in chosen:
-        training, watch = Training(recipe), RiseWatch(0)
+        training, watch = Training(recipe), LossRiseWatch(0)
         assert watch.add(training.train(500)) is None
         assert watch.add(training.resumed("schedule", "optimizer").train(150)) is None

@@ -12,7 +12,7 @@ from functools import cache
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.metrics.series import Series, from_values
+from workers.metrics.series import SeriesArray, build_series
 
 Array = NDArray[np.float64]
 STEPS, SAMPLES, INPUTS, HIDDEN, OUTPUTS = 600, 1536, 16, 32, 8
@@ -88,10 +88,10 @@ class Training:
         twin.lose(*lost)
         return twin
 
-    def train(self, steps: int) -> dict[str, Series]:
+    def train(self, steps: int) -> dict[str, SeriesArray]:
         numbers = np.arange(self.steps + 1.0, self.steps + steps + 1)
         values = np.array([self.step() for _ in numbers], np.float32).astype(float)
-        return {name: from_values(numbers, numbers, values[:, column]) for column, name in enumerate(("loss", "lr"))}
+        return {name: build_series(numbers, numbers, values[:, column]) for column, name in enumerate(("loss", "lr"))}
 
     def step(self) -> tuple[float, float]:
         """Make one update, and return the loss and the learning rate."""

@@ -7,22 +7,22 @@ import socket
 import pytest
 
 from workers.network import tcp_ports
-from workers.network.interfaces import interface_of
-from workers.network.tcp_ports import BLOCK, FIRST, OUTGOING, PortBlock, ReservedPorts, blocks
+from workers.network.interfaces import find_interface
+from workers.network.tcp_ports import BLOCK, FIRST, OUTGOING, PortBlock, ReservedPorts, list_port_blocks
 
 HOST = "127.0.0.1"
 
 
 @pytest.mark.parametrize(("low", "high"), [(32_768, 60_999), (20_008, 65_000), (1024, 19_999)])
 def test_no_port_of_a_block_is_used_for_outgoing_connections(low: int, high: int) -> None:
-    found = blocks(low, high)
+    found = list_port_blocks(low, high)
     assert found
     assert not {port for first in found for port in range(first, first + BLOCK)} & set(range(low, high + 1))
     assert all(first >= FIRST and first + BLOCK - 1 <= 65_535 for first in found)
 
 
 def test_jobs_never_share_a_block(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tcp_ports, "blocks", lambda *_: [21_008 + n * BLOCK for n in range(3)])
+    monkeypatch.setattr(tcp_ports, "list_port_blocks", lambda *_: [21_008 + n * BLOCK for n in range(3)])
     held = [PortBlock(HOST) for _ in range(3)]
     low, high = map(int, OUTGOING.read_text().split())
     try:
@@ -40,7 +40,7 @@ def test_jobs_never_share_a_block(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_block_with_a_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tcp_ports, "blocks", lambda *_: [22_000, 22_000 + BLOCK])
+    monkeypatch.setattr(tcp_ports, "list_port_blocks", lambda *_: [22_000, 22_000 + BLOCK])
     with socket.create_server((HOST, 22_000 + 5)):
         block = PortBlock(HOST)
         assert block.port == 22_000 + BLOCK
@@ -55,7 +55,7 @@ def test_a_rank_may_listen_at_all_of_them() -> None:
     block.free()
 
 
-@pytest.mark.skipif(interface_of("::1") is None, reason="needs IPv6")
+@pytest.mark.skipif(find_interface("::1") is None, reason="needs IPv6")
 def test_a_block_can_have_an_ipv6_address() -> None:
     block = PortBlock("::1")
     with socket.socket(socket.AF_INET6) as other, pytest.raises(OSError, match="in use"):

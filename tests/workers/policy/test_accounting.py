@@ -10,8 +10,8 @@ import pytest
 from keepstep.protocol.report import RankPhase, StepTimes
 from tests.workers.make import change_group, spec
 from workers.contract.messages import FailureClass, FollowUp, Incident, RankReport, RankState
-from workers.policy.accounting import keep_books, timesheet
-from workers.policy.model.group import Stage, new_group
+from workers.policy.accounting import build_timesheet, update_time_account
+from workers.policy.model.group import CoordinatorState, new_group
 
 
 class Story:
@@ -21,13 +21,13 @@ class Story:
         self.group = new_group(spec(**changes), 0.0).with_progress(reports_steps=reports_steps)
 
     def at(self, now: float, **changes: Any) -> None:
-        self.group = keep_books(change_group(self.group, **changes), now)
+        self.group = update_time_account(change_group(self.group, **changes), now)
 
     def launch(self, now: float, restored: int | None = 0) -> None:
         """Restoring takes 1 s, and the first step 2 s."""
         generation = self.group.generation.number + 1
         ranks = tuple(RankReport(n, n, "node", 0, generation, 1, RankState.RUNNING, started_at=now) for n in range(2))
-        self.at(now, generation=generation, stage=Stage.TRAINING, ranks=ranks)
+        self.at(now, generation=generation, stage=CoordinatorState.TRAINING, ranks=ranks)
         if restored is not None:
             self.ranks(now + 3, restored=restored, restored_at=now + 1, first_step_at=now + 3, step=restored + 1, step_at=now + 3)
 
@@ -39,12 +39,12 @@ class Story:
 
     def fail(self, now: float) -> None:
         incident = Incident("job", 1, self.group.generation.number, now, "signal", FailureClass.UNKNOWN, "", FollowUp.RESTART)
-        self.at(now, stage=Stage.STOPPING, incidents=(*self.group.history.incidents, incident))
+        self.at(now, stage=CoordinatorState.STOPPING, incidents=(*self.group.history.incidents, incident))
 
     def end(self, now: float) -> dict[str, float]:
-        self.at(now, stage=Stage.ENDED)
+        self.at(now, stage=CoordinatorState.ENDED)
         self.at(now + 1000)
-        sheet = timesheet(self.group, now + 1000)
+        sheet = build_timesheet(self.group, now + 1000)
         assert (sum(sheet.settled.values()), sheet.pending_s, sheet.age_s) == (pytest.approx(now), 0, now + 1000)
         return {bucket: round(seconds, 6) for bucket, seconds in sheet.settled.items() if seconds > 1e-6}
 
@@ -83,9 +83,9 @@ def test_waiting_for_the_evaluation_of_one_rank_is_not_communication(story: Stor
 def test_a_hang_counts_from_the_last_step_and_lost_steps_count_once(story: Story) -> None:
     story.step(30, 21)
     story.ranks(31, phase=RankPhase.EVAL)
-    assert (timesheet(story.group, 600).pending, timesheet(story.group, 600).pending_s) == ("between_steps", 570)
+    assert (build_timesheet(story.group, 600).pending, build_timesheet(story.group, 600).pending_s) == ("between_steps", 570)
     story.fail(630)
-    assert timesheet(story.group, 630).pending == "recovery"
+    assert build_timesheet(story.group, 630).pending == "recovery"
     story.launch(631, restored=None)
     story.fail(632)
     story.launch(637, restored=10)
@@ -97,7 +97,7 @@ def test_a_hang_counts_from_the_last_step_and_lost_steps_count_once(story: Story
 def test_a_move_is_not_a_failure_even_after_one(story: Story) -> None:
     story.fail(11)
     story.launch(12, restored=1)
-    story.at(16, stage=Stage.STOPPING)
+    story.at(16, stage=CoordinatorState.STOPPING)
     story.launch(19, restored=2)
     assert story.end(22) == START | {"recovery": 5, "moving": 7}
 
@@ -118,7 +118,7 @@ def test_the_steps_of_another_job_are_not_new() -> None:
 def test_a_script_without_steps_is_not_called_productive() -> None:
     story = Story(reports_steps=False)
     story.launch(7, restored=None)
-    assert timesheet(story.group, 50).pending == "unmeasured"
+    assert build_timesheet(story.group, 50).pending == "unmeasured"
     story.fail(100)
     story.launch(102, restored=None)
     story.ranks(200, exit_code=0, ended_at=200)
@@ -143,7 +143,7 @@ def test_counted_steps_are_repeated_only_if_the_optimizer_says_so(loaded: int, e
 
 def test_an_evaluation_that_a_suspension_cuts_short(story: Story) -> None:
     story.ranks(11, phase=RankPhase.EVAL)
-    story.at(100, stage=Stage.ENDING, since=100)
+    story.at(100, stage=CoordinatorState.ENDING, since=100)
     assert story.end(130) == START | {"between_steps": 90, "ending": 30}
 
 
@@ -163,4 +163,4 @@ def test_a_coordinator_with_old_books_reaches_the_same_result(story: Story) -> N
     saved = story.group.books
     story.step(20, 11, times=StepTimes(10, 10, data_wait=8))
     story.step(30, 21, times=StepTimes(20, 20, data_wait=9))
-    assert keep_books(replace(story.group, books=saved), 35).books.seconds == pytest.approx(story.group.books.seconds)
+    assert update_time_account(replace(story.group, books=saved), 35).books.seconds == pytest.approx(story.group.books.seconds)

@@ -7,7 +7,7 @@ from tests.workers.make import NOW, look, spec, status
 from workers.contract.group_spec import RuntimeSpec
 from workers.contract.messages import FailureClass, GroupPhase, Outcome
 from workers.contract.timesheet import Bucket
-from workers.policy.accounting import timesheet
+from workers.policy.accounting import build_timesheet
 from workers.policy.model.group import Group, new_group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.restart import decide_group
@@ -31,7 +31,7 @@ def test_the_message_names_a_node_and_its_work() -> None:
 
 def test_preparing_has_its_own_row_and_does_not_count_toward_start_s() -> None:
     group = after((2, BUSY, BUSY), (1000, IDLE, BUSY), (3002, IDLE, IDLE))
-    sheet = timesheet(group, NOW + 3005)
+    sheet = build_timesheet(group, NOW + 3005)
     assert (group.result.outcome, sheet.settled, sheet.pending) == (None, {Bucket.STARTUP: 2, Bucket.PREPARING: 3000}, Bucket.STARTUP)
     assert after((2, BUSY, BUSY), (4300, BUSY, BUSY)).result.outcome is Outcome.LOST
 

@@ -44,51 +44,51 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import CheckpointRecord, GroupPhase, Outcome
 from workers.contract.protection import Rollback
 from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
-from workers.policy.integrity.rollback import abandon
-from workers.policy.model.actions import Launch
-from workers.policy.model.causes import Cause
+from workers.policy.integrity.rollback import abandon_states
+from workers.policy.model.actions import LaunchGeneration
+from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import CheckpointState
-from workers.policy.model.group import Group, Stage
+from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import EndRequest
-from workers.policy.model.observation import AGENT_RETURN_S, AgentSeen, Observation
+from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, GroupObservation
 from workers.policy.restart import decide_group
 
 
 @pytest.mark.parametrize(
     ("seen", "since", "stage", "actions", "reason"),
     [
-        pytest.param(ranks_seen(rank(0), ended(1, -9)), NOW - 1, Stage.STOPPING, STOP, "StoppingRanks", id="one lives"),
-        pytest.param(look(status(0), DIED), NOW - 1, Stage.STOPPING, STOP, "StoppingRanks", id="dead agent awaited"),
-        pytest.param(look(status(0), DIED), LATE, Stage.CLOSING, STOP, "NodeLost", id="dead agent does not return"),
-        pytest.param(look(status(0), STUCK), NOW - 1, Stage.STOPPING, STOP, "StoppingRanks", id="stuck, for now"),
-        pytest.param(look(status(0), STUCK), LATE, Stage.CLOSING, STOP, "ProcessesStuck", id="stuck for good"),
-        pytest.param(look(status(0), status(1, stopped=False)), LATE, Stage.STOPPING, STOP, "StoppingRanks", id="slow survey"),
-        pytest.param(idle(ready=False, catalog=()), NOW - 1, Stage.WARMING, (), "Warming", id="launchers warm up"),
+        pytest.param(ranks_seen(rank(0), ended(1, -9)), NOW - 1, CoordinatorState.STOPPING, STOP, "StoppingRanks", id="one lives"),
+        pytest.param(look(status(0), DIED), NOW - 1, CoordinatorState.STOPPING, STOP, "StoppingRanks", id="dead agent awaited"),
+        pytest.param(look(status(0), DIED), LATE, CoordinatorState.CLOSING, STOP, "NodeLost", id="dead agent does not return"),
+        pytest.param(look(status(0), STUCK), NOW - 1, CoordinatorState.STOPPING, STOP, "StoppingRanks", id="stuck, for now"),
+        pytest.param(look(status(0), STUCK), LATE, CoordinatorState.CLOSING, STOP, "ProcessesStuck", id="stuck for good"),
+        pytest.param(look(status(0), status(1, stopped=False)), LATE, CoordinatorState.STOPPING, STOP, "StoppingRanks", id="slow survey"),
+        pytest.param(idle(ready=False, catalog=()), NOW - 1, CoordinatorState.WARMING, (), "Warming", id="launchers warm up"),
         pytest.param(
             look(status(0, holdings=(held(0, 40),)), status(1, holdings=(held(1, 40),))),
             NOW - 1,
-            Stage.LAUNCHING,
-            (Launch(GENERATION + 1, RestoreOrder(Source.MEMORY, 40), 41),),
+            CoordinatorState.LAUNCHING,
+            (LaunchGeneration(GENERATION + 1, RestoreOrder(Source.MEMORY, 40), 41),),
             "Launching",
             id="all stopped",
         ),
     ],
 )
-def test_stopping(seen: Observation, since: float, stage: Stage, actions: Any, reason: str) -> None:
-    decision = decide_group(group(Stage.STOPPING, since, recovery=recovery(stopped_at=None)), seen, NOW)
+def test_stopping(seen: GroupObservation, since: float, stage: CoordinatorState, actions: Any, reason: str) -> None:
+    decision = decide_group(group(CoordinatorState.STOPPING, since, recovery=recovery(stopped_at=None)), seen, NOW)
     assert short(decision) == (stage, actions, reason)
     assert decision.look_again_at == NOW + 1
 
 
 def test_a_lost_node_turns_the_incident_into_a_relaunch() -> None:
-    after = decide_group(group(Stage.STOPPING, LATE, recovery=recovery()), look(status(0), DIED), NOW).group
+    after = decide_group(group(CoordinatorState.STOPPING, LATE, recovery=recovery()), look(status(0), DIED), NOW).group
     assert (after.result.outcome, after.history.incidents[-1].action) == (Outcome.LOST, "relaunch")
     assert "agent on node n1" in after.result.message
 
 
 def test_when_all_had_stopped_is_kept_for_the_incident() -> None:
-    after = decide_group(group(Stage.STOPPING, recovery=recovery(stopped_at=None)), idle(ready=False), NOW).group
+    after = decide_group(group(CoordinatorState.STOPPING, recovery=recovery(stopped_at=None)), idle(ready=False), NOW).group
     assert after.recovery is not None
     assert after.recovery.stopped_at == NOW
 
@@ -96,30 +96,30 @@ def test_when_all_had_stopped_is_kept_for_the_incident() -> None:
 @pytest.mark.parametrize(
     ("seen", "since", "stage", "actions", "reason", "events"),
     [
-        (ranks_seen(ended(0), ended(1)), NOW - 1, Stage.FINISHING, STOP, "WritingFinalCheckpoint", []),
-        (look(*LEFT_40), NOW - 1, Stage.FINISHING, SAVE, "WritingFinalCheckpoint", []),
-        (idle(), NOW - 1, Stage.CLOSING, STOP, "Completed", []),
-        (look(*LEFT_40), NOW - FINAL_SAVE_S - 1, Stage.CLOSING, STOP, "Completed", ["CheckpointFailed"]),
-        (look(*LEFT_40, end=END), NOW - 1, Stage.FINISHING, SAVE, "WritingFinalCheckpoint", []),
+        (ranks_seen(ended(0), ended(1)), NOW - 1, CoordinatorState.FINISHING, STOP, "WritingFinalCheckpoint", []),
+        (look(*LEFT_40), NOW - 1, CoordinatorState.FINISHING, SAVE, "WritingFinalCheckpoint", []),
+        (idle(), NOW - 1, CoordinatorState.CLOSING, STOP, "Completed", []),
+        (look(*LEFT_40), NOW - FINAL_SAVE_S - 1, CoordinatorState.CLOSING, STOP, "Completed", ["CheckpointFailed"]),
+        (look(*LEFT_40, end=END), NOW - 1, CoordinatorState.FINISHING, SAVE, "WritingFinalCheckpoint", []),
     ],
 )
-def test_finishing(seen: Observation, since: float, stage: Stage, actions: Any, reason: str, events: list[str]) -> None:
-    decision = decide_group(group(Stage.FINISHING, since), seen, NOW)
+def test_finishing(seen: GroupObservation, since: float, stage: CoordinatorState, actions: Any, reason: str, events: list[str]) -> None:
+    decision = decide_group(group(CoordinatorState.FINISHING, since), seen, NOW)
     assert short(decision) == (stage, actions, reason)
     assert said(decision) == events
-    assert decision.group.result.outcome == (Outcome.SUCCEEDED if stage == Stage.CLOSING else None)
+    assert decision.group.result.outcome == (Outcome.SUCCEEDED if stage == CoordinatorState.CLOSING else None)
 
 
 @pytest.mark.parametrize(
     ("seen", "stage", "actions", "reason"),
     [
-        (ranks_seen(rank(0), rank(1), end=END), Stage.ENDING, TERMINATE, "EndRequested"),
-        (ranks_seen(ended(0), rank(1), end=END), Stage.ENDING, TERMINATE, "EndRequested"),
-        (ranks_seen(rank(0), RAISED, end=END), Stage.ENDING, TERMINATE, "EndRequested"),
-        (ranks_seen(ended(0), ended(1), end=END), Stage.FINISHING, STOP, "WritingFinalCheckpoint"),
+        (ranks_seen(rank(0), rank(1), end=END), CoordinatorState.ENDING, TERMINATE, "EndRequested"),
+        (ranks_seen(ended(0), rank(1), end=END), CoordinatorState.ENDING, TERMINATE, "EndRequested"),
+        (ranks_seen(rank(0), RAISED, end=END), CoordinatorState.ENDING, TERMINATE, "EndRequested"),
+        (ranks_seen(ended(0), ended(1), end=END), CoordinatorState.FINISHING, STOP, "WritingFinalCheckpoint"),
     ],
 )
-def test_end_of_a_group_that_trains(seen: Observation, stage: Stage, actions: Any, reason: str) -> None:
+def test_end_of_a_group_that_trains(seen: GroupObservation, stage: CoordinatorState, actions: Any, reason: str) -> None:
     assert short(decide_group(TRAINS, seen, NOW)) == (stage, actions, reason)
 
 
@@ -130,7 +130,7 @@ def test_end_of_a_group_that_trains(seen: Observation, stage: Stage, actions: An
             ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True)),
             NOW - 1,
             30,
-            Stage.ENDING,
+            CoordinatorState.ENDING,
             TERMINATE,
             "GraceRunning",
             NOW + 1,
@@ -139,7 +139,7 @@ def test_end_of_a_group_that_trains(seen: Observation, stage: Stage, actions: An
             ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True)),
             NOW - 1,
             1.5,
-            Stage.ENDING,
+            CoordinatorState.ENDING,
             TERMINATE,
             "GraceRunning",
             NOW + 0.5,
@@ -148,35 +148,47 @@ def test_end_of_a_group_that_trains(seen: Observation, stage: Stage, actions: An
             ranks_seen(ended(0, -15, signaled_by_us=True), rank(1, signaled_by_us=True)),
             NOW - 1,
             30,
-            Stage.ENDING,
+            CoordinatorState.ENDING,
             TERMINATE,
             "GraceRunning",
             NOW + 1,
         ),
-        (ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True)), NOW - 31, 30, Stage.CLOSING, STOP, "Stopped", NOW + 1),
+        (
+            ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True)),
+            NOW - 31,
+            30,
+            CoordinatorState.CLOSING,
+            STOP,
+            "Stopped",
+            NOW + 1,
+        ),
         (
             ranks_seen(ended(0, -15, signaled_by_us=True), ended(1, 0, signaled_by_us=True)),
             NOW - 1,
             30,
-            Stage.CLOSING,
+            CoordinatorState.CLOSING,
             STOP,
             "Stopped",
             NOW + 1,
         ),
     ],
 )
-def test_grace(seen: Observation, since: float, grace_s: float, stage: Stage, actions: Any, reason: str, look_again_at: float) -> None:
-    decision = decide_group(group(Stage.ENDING, since, end=EndRequest(since, grace_s)), seen, NOW)
+def test_grace(
+    seen: GroupObservation, since: float, grace_s: float, stage: CoordinatorState, actions: Any, reason: str, look_again_at: float
+) -> None:
+    decision = decide_group(group(CoordinatorState.ENDING, since, end=EndRequest(since, grace_s)), seen, NOW)
     assert (*short(decision), decision.look_again_at) == (stage, actions, reason, look_again_at)
-    assert decision.group.result.outcome == (Outcome.STOPPED if stage == Stage.CLOSING else None)
+    assert decision.group.result.outcome == (Outcome.STOPPED if stage == CoordinatorState.CLOSING else None)
     killed = ["sent SIGKILL" in e.message for e in decision.group.log.events if e.reason == "Ending" and "grace period" in e.message]
     by_themselves = all(r.ended_at is not None for a in seen.agents if a.status for r in a.status.ranks)
-    assert killed == ([] if stage == Stage.ENDING else [not by_themselves])
+    assert killed == ([] if stage == CoordinatorState.ENDING else [not by_themselves])
 
 
 @pytest.mark.parametrize(("code", "remark"), [(-9, "died of signal 9"), (3, "exited with code 3"), (-15, None), (0, None)])
 def test_the_end_of_the_grace_names_a_rank_that_crashed(code: int, remark: str | None) -> None:
-    decision = decide_group(group(Stage.ENDING, NOW - 30, end=EndRequest(NOW - 30, 30)), ranks_seen(rank(0), ended(1, code)), NOW)
+    decision = decide_group(
+        group(CoordinatorState.ENDING, NOW - 30, end=EndRequest(NOW - 30, 30)), ranks_seen(rank(0), ended(1, code)), NOW
+    )
     (message,) = (event.message for event in decision.group.log.events if "grace period" in event.message)
     assert message.endswith(f"rank 1, which had {remark}" if remark else "sent SIGKILL")
 
@@ -185,9 +197,9 @@ def test_zero_grace_kills_at_once() -> None:
     """SIGKILL follows SIGTERM at once, regardless of what the ranks are doing."""
     seen = ranks_seen(rank(0), rank(1), end=EndRequest(NOW, 0.0))
     first = decide_group(TRAINS, seen, NOW)
-    assert (*short(first), first.look_again_at) == (Stage.ENDING, TERMINATE, "EndRequested", NOW)
+    assert (*short(first), first.look_again_at) == (CoordinatorState.ENDING, TERMINATE, "EndRequested", NOW)
     second = decide_group(first.group, seen, NOW)
-    assert short(second) == (Stage.CLOSING, STOP, "Stopped")
+    assert short(second) == (CoordinatorState.CLOSING, STOP, "Stopped")
 
 
 KEEP = EndRequest(NOW - 31, 30.0, save=True)
@@ -199,34 +211,72 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
 @pytest.mark.parametrize(
     ("before", "seen", "stage", "actions", "reason"),
     [
-        pytest.param(group(Stage.ENDING, NOW - 31), ranks_seen(rank(0), rank(1)), Stage.SAVING, STOP, "WritingFinalCheckpoint", id="grace"),
-        pytest.param(group(Stage.ENDING), ranks_seen(*BOTH_ENDED), Stage.SAVING, STOP, "WritingFinalCheckpoint", id="all ended"),
         pytest.param(
-            group(Stage.STOPPING, recovery=recovery()), look(*LEFT_40), Stage.SAVING, SAVE, "WritingFinalCheckpoint", id="recovers"
+            group(CoordinatorState.ENDING, NOW - 31),
+            ranks_seen(rank(0), rank(1)),
+            CoordinatorState.SAVING,
+            STOP,
+            "WritingFinalCheckpoint",
+            id="grace",
         ),
-        pytest.param(group(Stage.WARMING), look(*LEFT_40), Stage.SAVING, SAVE, "WritingFinalCheckpoint", id="agents came back"),
         pytest.param(
-            abandon(group(Stage.LOCATING), Cause.NON_FINITE, 29, 30), idle(), Stage.ENDED, (), "Stopped", id="goes back behind it"
+            group(CoordinatorState.ENDING), ranks_seen(*BOTH_ENDED), CoordinatorState.SAVING, STOP, "WritingFinalCheckpoint", id="all ended"
         ),
-        pytest.param(group(Stage.WARMING, generation=-1), idle(ready=False), Stage.ENDED, (), "Stopped", id="nothing ran yet"),
-        pytest.param(group(Stage.FINISHING), look(*LEFT_40), Stage.FINISHING, SAVE, "WritingFinalCheckpoint", id="it succeeds"),
-        pytest.param(group(Stage.SAVING), look(*LEFT_40), Stage.SAVING, SAVE, "WritingFinalCheckpoint", id="it lasts"),
-        pytest.param(group(Stage.SAVING), idle(), Stage.CLOSING, STOP, "Stopped", id="nothing to save"),
-        pytest.param(group(Stage.SAVING), look(status(0), DIED), Stage.SAVING, STOP, "WritingFinalCheckpoint", id="an agent is awaited"),
-        pytest.param(group(Stage.SAVING, LATE), look(status(0), DIED), Stage.CLOSING, STOP, "Stopped", id="it does not return"),
-        pytest.param(group(Stage.SAVING, NOW - FINAL_SAVE_S - 1), look(*LEFT_40), Stage.CLOSING, STOP, "Stopped", id="too slow"),
+        pytest.param(
+            group(CoordinatorState.STOPPING, recovery=recovery()),
+            look(*LEFT_40),
+            CoordinatorState.SAVING,
+            SAVE,
+            "WritingFinalCheckpoint",
+            id="recovers",
+        ),
+        pytest.param(
+            group(CoordinatorState.WARMING), look(*LEFT_40), CoordinatorState.SAVING, SAVE, "WritingFinalCheckpoint", id="agents came back"
+        ),
+        pytest.param(
+            abandon_states(group(CoordinatorState.LOCATING), FailureCause.NON_FINITE, 29, 30),
+            idle(),
+            CoordinatorState.ENDED,
+            (),
+            "Stopped",
+            id="goes back behind it",
+        ),
+        pytest.param(
+            group(CoordinatorState.WARMING, generation=-1), idle(ready=False), CoordinatorState.ENDED, (), "Stopped", id="nothing ran yet"
+        ),
+        pytest.param(
+            group(CoordinatorState.FINISHING), look(*LEFT_40), CoordinatorState.FINISHING, SAVE, "WritingFinalCheckpoint", id="it succeeds"
+        ),
+        pytest.param(
+            group(CoordinatorState.SAVING), look(*LEFT_40), CoordinatorState.SAVING, SAVE, "WritingFinalCheckpoint", id="it lasts"
+        ),
+        pytest.param(group(CoordinatorState.SAVING), idle(), CoordinatorState.CLOSING, STOP, "Stopped", id="nothing to save"),
+        pytest.param(
+            group(CoordinatorState.SAVING),
+            look(status(0), DIED),
+            CoordinatorState.SAVING,
+            STOP,
+            "WritingFinalCheckpoint",
+            id="an agent is awaited",
+        ),
+        pytest.param(
+            group(CoordinatorState.SAVING, LATE), look(status(0), DIED), CoordinatorState.CLOSING, STOP, "Stopped", id="it does not return"
+        ),
+        pytest.param(
+            group(CoordinatorState.SAVING, NOW - FINAL_SAVE_S - 1), look(*LEFT_40), CoordinatorState.CLOSING, STOP, "Stopped", id="too slow"
+        ),
     ],
 )
-def test_end_with_the_state_saved(before: Group, seen: Observation, stage: Stage, actions: Any, reason: str) -> None:
+def test_end_with_the_state_saved(before: Group, seen: GroupObservation, stage: CoordinatorState, actions: Any, reason: str) -> None:
     decision = decide_group(replace(before, end=KEEP), seen, NOW)
     assert short(decision) == (stage, actions, reason)
-    assert decision.group.result.outcome == (Outcome.STOPPED if stage in (Stage.CLOSING, Stage.ENDED) else None)
+    assert decision.group.result.outcome == (Outcome.STOPPED if stage in (CoordinatorState.CLOSING, CoordinatorState.ENDED) else None)
 
 
 @pytest.mark.parametrize(("checkpoints", "problem"), [((AT_40,), None), ((), "full")])
 def test_a_failed_final_checkpoint_is_reported_with_its_cause(checkpoints: tuple[CheckpointRecord, ...], problem: str | None) -> None:
     state = CheckpointState(read_back=AT_40.url, last_problem=problem)
-    decision = decide_group(group(Stage.SAVING, end=KEEP, checkpoints=checkpoints, checkpointing=state), look(*LEFT_40), NOW)
+    decision = decide_group(group(CoordinatorState.SAVING, end=KEEP, checkpoints=checkpoints, checkpointing=state), look(*LEFT_40), NOW)
     assert (decision.group.result.outcome, decision.group.result.unsaved) == (Outcome.STOPPED, problem)
     assert said(decision) == (["CheckpointFailed"] if problem else [])
 
@@ -237,24 +287,30 @@ FAILS = decide_group(TRAINS, ranks_seen(rank(0), RAISED), NOW).group
 @pytest.mark.parametrize(
     ("before", "seen", "stage", "actions", "unsaved"),
     [
-        pytest.param(FAILS, ranks_seen(rank(0), RAISED), Stage.SAVING, STOP, None, id="ranks end first"),
-        pytest.param(FAILS, look(*LEFT_40), Stage.SAVING, SAVE, None, id="then it saves"),
-        pytest.param(FAILS, look(*LEFT_40, end=KEEP), Stage.SAVING, SAVE, None, id="a cancel changes nothing"),
-        pytest.param(FAILS, look(*LEFT_40, end=END), Stage.CLOSING, STOP, None, id="a forced cancel skips it"),
-        pytest.param(replace(FAILS, checkpointing=FULL), look(*LEFT_40), Stage.CLOSING, STOP, "full", id="storage fails"),
-        pytest.param(replace(FAILS, since=NOW - FINAL_SAVE_S - 1), look(*LEFT_40), Stage.CLOSING, STOP, "not written", id="storage hangs"),
-        pytest.param(replace(FAILS, since=LATE), look(status(0), STUCK), Stage.CLOSING, STOP, "processes", id="a rank cannot be killed"),
+        pytest.param(FAILS, ranks_seen(rank(0), RAISED), CoordinatorState.SAVING, STOP, None, id="ranks end first"),
+        pytest.param(FAILS, look(*LEFT_40), CoordinatorState.SAVING, SAVE, None, id="then it saves"),
+        pytest.param(FAILS, look(*LEFT_40, end=KEEP), CoordinatorState.SAVING, SAVE, None, id="a cancel changes nothing"),
+        pytest.param(FAILS, look(*LEFT_40, end=END), CoordinatorState.CLOSING, STOP, None, id="a forced cancel skips it"),
+        pytest.param(replace(FAILS, checkpointing=FULL), look(*LEFT_40), CoordinatorState.CLOSING, STOP, "full", id="storage fails"),
+        pytest.param(
+            replace(FAILS, since=NOW - FINAL_SAVE_S - 1), look(*LEFT_40), CoordinatorState.CLOSING, STOP, "not written", id="storage hangs"
+        ),
+        pytest.param(
+            replace(FAILS, since=LATE), look(status(0), STUCK), CoordinatorState.CLOSING, STOP, "processes", id="a rank cannot be killed"
+        ),
         pytest.param(
             TRAINS.with_progress(reports_steps=False),
             ranks_seen(silent(0), ended(1, 1, reports_steps=False, step=None)),
-            Stage.CLOSING,
+            CoordinatorState.CLOSING,
             STOP,
             None,
             id="no steps",
         ),
     ],
 )
-def test_a_failed_group_saves_its_state(before: Group, seen: Observation, stage: Stage, actions: Any, unsaved: str | None) -> None:
+def test_a_failed_group_saves_its_state(
+    before: Group, seen: GroupObservation, stage: CoordinatorState, actions: Any, unsaved: str | None
+) -> None:
     decision = decide_group(before, seen, NOW)
     after = decision.group
     assert (after.stage, decision.actions, after.result.outcome, after.result.reason) == (stage, actions, Outcome.FAILED, "UserError")
@@ -265,7 +321,7 @@ def test_a_job_that_stops_on_nan_does_not_save_that_state() -> None:
     seen = ranks_seen(rank(0), rank(1, nonfinite=(("loss", 38),), nonfinite_since=38))
     tried = Rollback("non_finite", 1, 2, 20, 38, is_done=True)
     assert short(decide_group(replace(TRAINS, spec=spec(stop_on_nan=True)).with_protection(rollbacks=(tried,)), seen, NOW)) == (
-        Stage.CLOSING,
+        CoordinatorState.CLOSING,
         STOP,
         "NonFinite",
     )
@@ -276,23 +332,23 @@ def test_a_later_request_shortens_and_one_that_saves_nothing_stays() -> None:
     assert asked == KEEP
     assert asked.asked_again(5, save=False) == EndRequest(KEEP.at, 5, save=False)
     assert asked.asked_again(5, save=False).asked_again(30, save=True) == EndRequest(KEEP.at, 5, save=False)
-    cancelled = decide_group(group(Stage.SAVING, end=replace(KEEP, save=False)), idle(), NOW)
-    assert (short(cancelled), cancelled.group.result.message) == ((Stage.CLOSING, STOP, "Stopped"), "ended on request")
+    cancelled = decide_group(group(CoordinatorState.SAVING, end=replace(KEEP, save=False)), idle(), NOW)
+    assert (short(cancelled), cancelled.group.result.message) == ((CoordinatorState.CLOSING, STOP, "Stopped"), "ended on request")
 
 
-CLOSES = group(Stage.CLOSING, outcome=Outcome.FAILED, reason="UserError", message="rank 1 raised")
+CLOSES = group(CoordinatorState.CLOSING, outcome=Outcome.FAILED, reason="UserError", message="rank 1 raised")
 
 
 @pytest.mark.parametrize(
     ("seen", "stage", "actions", "reason"),
     [
-        (ranks_seen(rank(0), RAISED), Stage.CLOSING, STOP, "StoppingRanks"),
-        (ranks_seen(ended(0, -9, signaled_by_us=True), RAISED), Stage.ENDED, (), "UserError"),
-        (look(status(0), DIED), Stage.ENDED, (), "UserError"),
-        (look(status(0), AgentSeen(1, None)), Stage.ENDED, (), "UserError"),
+        (ranks_seen(rank(0), RAISED), CoordinatorState.CLOSING, STOP, "StoppingRanks"),
+        (ranks_seen(ended(0, -9, signaled_by_us=True), RAISED), CoordinatorState.ENDED, (), "UserError"),
+        (look(status(0), DIED), CoordinatorState.ENDED, (), "UserError"),
+        (look(status(0), AgentObservation(1, None)), CoordinatorState.ENDED, (), "UserError"),
     ],
 )
-def test_closing(seen: Observation, stage: Stage, actions: Any, reason: str) -> None:
+def test_closing(seen: GroupObservation, stage: CoordinatorState, actions: Any, reason: str) -> None:
     assert short(decide_group(CLOSES, seen, NOW)) == (stage, actions, reason)
 
 
@@ -303,17 +359,17 @@ def test_the_end_is_when_the_last_rank_ended() -> None:
 
 @pytest.mark.parametrize("outcome", list(Outcome))
 @pytest.mark.parametrize("seen", [ranks_seen(rank(0), KILLED), idle(end=END), idle(catalog=(found(3),)), look(DIED)])
-@pytest.mark.parametrize("stage", [Stage.CLOSING, Stage.ENDED])
-def test_an_outcome_never_changes(stage: Stage, seen: Observation, outcome: Outcome) -> None:
+@pytest.mark.parametrize("stage", [CoordinatorState.CLOSING, CoordinatorState.ENDED])
+def test_an_outcome_never_changes(stage: CoordinatorState, seen: GroupObservation, outcome: Outcome) -> None:
     before = group(stage, outcome=outcome, reason="Why", message="so it is")
     after = decide_group(before, seen, NOW).group
     assert (after.result.outcome, after.result.reason, after.result.message, after.end) == (outcome, "Why", "so it is", None)
 
 
 def test_nothing_follows_the_end() -> None:
-    over = group(Stage.ENDED, outcome=Outcome.LOST, reason="NodeLost")
+    over = group(CoordinatorState.ENDED, outcome=Outcome.LOST, reason="NodeLost")
     decision = decide_group(over, ranks_seen(rank(0), KILLED, end=END), NOW)
-    assert (*short(decision), decision.look_again_at) == (Stage.ENDED, (), "NodeLost", None)
+    assert (*short(decision), decision.look_again_at) == (CoordinatorState.ENDED, (), "NodeLost", None)
 
 
 MEMORY = RestoreOrder(Source.MEMORY, 40)
@@ -323,30 +379,30 @@ STAGED = RestoreOrder(Source.STORAGE, 30, found(30).url)
 @pytest.mark.parametrize(
     ("before", "seen"),
     [
-        (group(Stage.PLACING), look(status(0), AgentSeen(1, None))),
-        (group(Stage.PLACING), idle()),
-        (group(Stage.WARMING), idle(ready=False)),
-        (group(Stage.LOCATING), idle()),
-        (group(Stage.LOCATING), idle(catalog=(found(36, "torn"), found(30)))),
-        (group(Stage.LOCATING), idle(catalog=())),
-        (group(Stage.STAGING, restore=STAGED), idle()),
-        (group(Stage.STAGING, restore=STAGED), idle(staged={found(30).url: None})),
-        (group(Stage.LAUNCHING, generation=4, restore=MEMORY), idle()),
+        (group(CoordinatorState.PLACING), look(status(0), AgentObservation(1, None))),
+        (group(CoordinatorState.PLACING), idle()),
+        (group(CoordinatorState.WARMING), idle(ready=False)),
+        (group(CoordinatorState.LOCATING), idle()),
+        (group(CoordinatorState.LOCATING), idle(catalog=(found(36, "torn"), found(30)))),
+        (group(CoordinatorState.LOCATING), idle(catalog=())),
+        (group(CoordinatorState.STAGING, restore=STAGED), idle()),
+        (group(CoordinatorState.STAGING, restore=STAGED), idle(staged={found(30).url: None})),
+        (group(CoordinatorState.LAUNCHING, generation=4, restore=MEMORY), idle()),
         (TRAINS, ranks_seen(rank(0), rank(1))),
         (TRAINS, ranks_seen(rank(0), KILLED)),
         (TRAINS, ranks_seen(VICTIM, rank(1))),
         (TRAINS, look(status(0, rank(0)), DIED)),
         (TRAINS, ranks_seen(rank(0), rank(1), end=END)),
         (TRAINS, ranks_seen(ended(0), ended(1))),
-        (group(Stage.STOPPING, recovery=recovery()), look(status(0), STUCK)),
-        (group(Stage.STOPPING, recovery=recovery()), idle(catalog=(found(30),))),
-        (group(Stage.FINISHING), look(*LEFT_40)),
-        (group(Stage.ENDING, end=END), ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True))),
+        (group(CoordinatorState.STOPPING, recovery=recovery()), look(status(0), STUCK)),
+        (group(CoordinatorState.STOPPING, recovery=recovery()), idle(catalog=(found(30),))),
+        (group(CoordinatorState.FINISHING), look(*LEFT_40)),
+        (group(CoordinatorState.ENDING, end=END), ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True))),
         (CLOSES, ranks_seen(rank(0), RAISED)),
         (CLOSES, idle()),
     ],
 )
-def test_a_coordinator_that_takes_over_decides_the_same(before: Group, seen: Observation) -> None:
+def test_a_coordinator_that_takes_over_decides_the_same(before: Group, seen: GroupObservation) -> None:
     """It has the state that was kept, before or after the decision, and sees the same: same orders, and nothing is counted twice."""
     first = decide_group(before, seen, NOW)
     assert decide_group(before, seen, NOW) == first
@@ -360,27 +416,27 @@ def test_a_coordinator_that_takes_over_decides_the_same(before: Group, seen: Obs
 def test_a_spent_budget_ends_the_group() -> None:
     before = replace(TRAINS, spec=spec(max_infrastructure=0))
     decision = decide_group(before, ranks_seen(rank(0), KILLED), NOW)
-    assert short(decision) == (Stage.SAVING, STOP, "BudgetSpent")
+    assert short(decision) == (CoordinatorState.SAVING, STOP, "BudgetSpent")
     assert (decision.group.result.outcome, decision.group.history.incidents[-1].action) == (Outcome.LOST, "relaunch")
 
 
 @pytest.mark.parametrize(("node_lost", "cause"), [(False, "agent_lost"), (True, "node_lost")])
 def test_a_lost_agent_is_blamed_not_its_victim(node_lost: bool, cause: str) -> None:
     victim = ended(0, 1, NOW - 0.1, error=error("RuntimeError", PEER_GONE))
-    died = AgentSeen(1, status(1, rank(1)), NOW - 0.05, died=True, node_lost=node_lost)
-    incident = decide_group(group(Stage.TRAINING, training=True), look(status(0, victim), died), NOW).group.history.incidents[-1]
+    died = AgentObservation(1, status(1, rank(1)), NOW - 0.05, died=True, node_lost=node_lost)
+    incident = decide_group(group(CoordinatorState.TRAINING, training=True), look(status(0, victim), died), NOW).group.history.incidents[-1]
     assert (incident.cause, incident.blamed_rank, incident.blamed_node) == (cause, None, "n1")
 
 
 def test_stuck_processes_do_not_hide_the_outcome() -> None:
     stuck = look(status(0), status(1, rank(1, signaled_by_us=True), stuck=(101,)))
-    after = decide_group(group(Stage.STOPPING, NOW - AGENT_RETURN_S - 1, recovery=recovery()), stuck, NOW).group
-    assert decide_group(after, stuck, NOW + AGENT_RETURN_S + 1).group.stage == Stage.ENDED
+    after = decide_group(group(CoordinatorState.STOPPING, NOW - AGENT_RETURN_S - 1, recovery=recovery()), stuck, NOW).group
+    assert decide_group(after, stuck, NOW + AGENT_RETURN_S + 1).group.stage == CoordinatorState.ENDED
 
 
 def test_grace_lasts_while_an_agent_is_not_heard() -> None:
-    seen = look(status(0, ended(0, -15, signaled_by_us=True)), AgentSeen(1, None, NOW - 1))
-    assert decide_group(group(Stage.ENDING, NOW - 1, end=END), seen, NOW).group.stage == Stage.ENDING
+    seen = look(status(0, ended(0, -15, signaled_by_us=True)), AgentObservation(1, None, NOW - 1))
+    assert decide_group(group(CoordinatorState.ENDING, NOW - 1, end=END), seen, NOW).group.stage == CoordinatorState.ENDING
 
 
 def test_repeats_without_a_step_gained_wait_longer_each_time() -> None:

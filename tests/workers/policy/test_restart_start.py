@@ -33,59 +33,81 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Outcome
-from workers.policy.model.actions import Launch, ReadCatalog, StopRanks
-from workers.policy.model.group import Group, Stage, new_group
-from workers.policy.model.observation import AGENT_LOST_S, AGENT_RETURN_S, AgentSeen, Observation
+from workers.policy.model.actions import LaunchGeneration, ReadCatalog, StopRanks
+from workers.policy.model.group import CoordinatorState, Group, new_group
+from workers.policy.model.observation import AGENT_LOST_S, AGENT_RETURN_S, AgentObservation, GroupObservation
 from workers.policy.recovery.on_failure import LAUNCH_S
 from workers.policy.restart import PLACING_S, decide_group
 
-SILENT = AgentSeen(1, None, NOW - 10)
-DIED = AgentSeen(1, status(1), NOW - 0.1, died=True)
-LEFT = AgentSeen(1, status(1), NOW - 0.1, died=True, node_lost=True)
+SILENT = AgentObservation(1, None, NOW - 10)
+DIED = AgentObservation(1, status(1), NOW - 0.1, died=True)
+LEFT = AgentObservation(1, status(1), NOW - 0.1, died=True, node_lost=True)
 
 
 def warming(since: float = NOW - 10, **changes: Any) -> Group:
-    return group(Stage.WARMING, since, **changes)
+    return group(CoordinatorState.WARMING, since, **changes)
 
 
 @pytest.mark.parametrize(
     ("before", "seen", "stage", "actions", "reason", "look_again_at"),
     [
         pytest.param(
-            group(Stage.PLACING), look(status(0), SILENT), Stage.PLACING, (), "WaitingForAgents", NOW - 10 + PLACING_S, id="one silent"
+            group(CoordinatorState.PLACING),
+            look(status(0), SILENT),
+            CoordinatorState.PLACING,
+            (),
+            "WaitingForAgents",
+            NOW - 10 + PLACING_S,
+            id="one silent",
         ),
         pytest.param(
-            group(Stage.PLACING, NOW - PLACING_S - 1),
+            group(CoordinatorState.PLACING, NOW - PLACING_S - 1),
             look(status(0), SILENT),
-            Stage.CLOSING,
+            CoordinatorState.CLOSING,
             STOP,
             "StartTimeout",
             NOW + 1,
             id="too long silent",
         ),
-        pytest.param(group(Stage.PLACING), idle(ready=False), Stage.WARMING, (), "Warming", NOW + 1, id="both answer"),
         pytest.param(
-            group(Stage.PLACING), idle(), Stage.LOCATING, (ReadCatalog(NOW),), "ReadingCatalog", NOW + 1, id="both answer and are warm"
+            group(CoordinatorState.PLACING), idle(ready=False), CoordinatorState.WARMING, (), "Warming", NOW + 1, id="both answer"
         ),
-        pytest.param(warming(), look(status(0), status(1, ready=False)), Stage.WARMING, (), "Warming", NOW + 1, id="one is not warm"),
-        pytest.param(warming(), look(status(0), DIED), Stage.WARMING, (), "Warming", NOW + 1, id="a dead agent is awaited"),
+        pytest.param(
+            group(CoordinatorState.PLACING),
+            idle(),
+            CoordinatorState.LOCATING,
+            (ReadCatalog(NOW),),
+            "ReadingCatalog",
+            NOW + 1,
+            id="both answer and are warm",
+        ),
+        pytest.param(
+            warming(), look(status(0), status(1, ready=False)), CoordinatorState.WARMING, (), "Warming", NOW + 1, id="one is not warm"
+        ),
+        pytest.param(warming(), look(status(0), DIED), CoordinatorState.WARMING, (), "Warming", NOW + 1, id="a dead agent is awaited"),
         pytest.param(
             warming(NOW - AGENT_RETURN_S - 1),
             look(status(0), DIED),
-            Stage.CLOSING,
+            CoordinatorState.CLOSING,
             STOP,
             "NodeLost",
             NOW + 1,
             id="a dead agent does not return",
         ),
         pytest.param(
-            warming(NOW - 601), look(status(0), status(1, ready=False)), Stage.SAVING, STOP, "StartTimeout", NOW + 1, id="never warm"
+            warming(NOW - 601),
+            look(status(0), status(1, ready=False)),
+            CoordinatorState.SAVING,
+            STOP,
+            "StartTimeout",
+            NOW + 1,
+            id="never warm",
         ),
-        pytest.param(warming(), look(status(0), SILENT), Stage.WARMING, (), "Warming", NOW + 1, id="no word yet"),
+        pytest.param(warming(), look(status(0), SILENT), CoordinatorState.WARMING, (), "Warming", NOW + 1, id="no word yet"),
         pytest.param(
-            group(Stage.LOCATING),
+            group(CoordinatorState.LOCATING),
             look(status(0), status(1, stopped=False)),
-            Stage.LOCATING,
+            CoordinatorState.LOCATING,
             STOP,
             "StoppingRanks",
             NOW + 1,
@@ -93,13 +115,15 @@ def warming(since: float = NOW - 10, **changes: Any) -> Group:
         ),
     ],
 )
-def test_until_all_is_in_place(before: Group, seen: Observation, stage: Stage, actions: Any, reason: str, look_again_at: float) -> None:
+def test_until_all_is_in_place(
+    before: Group, seen: GroupObservation, stage: CoordinatorState, actions: Any, reason: str, look_again_at: float
+) -> None:
     decision = decide_group(before, seen, NOW)
     assert (*short(decision), decision.look_again_at) == (stage, actions, reason, look_again_at)
 
 
 def test_outcome_of_a_group_that_cannot_be_placed() -> None:
-    decision = decide_group(group(Stage.PLACING, NOW - PLACING_S - 1), look(status(0), SILENT), NOW)
+    decision = decide_group(group(CoordinatorState.PLACING, NOW - PLACING_S - 1), look(status(0), SILENT), NOW)
     assert (decision.group.result.outcome, decision.group.result.message) == (
         Outcome.LOST,
         f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: n1",
@@ -108,7 +132,7 @@ def test_outcome_of_a_group_that_cannot_be_placed() -> None:
 
 def test_launch_records_the_lost_steps_in_the_incident() -> None:
     open_one = recovery(last_step=43)
-    after = decide_group(group(Stage.LOCATING, recovery=open_one, best_step=43), with_memory((42,), (42,)), NOW).group
+    after = decide_group(group(CoordinatorState.LOCATING, recovery=open_one, best_step=43), with_memory((42,), (42,)), NOW).group
     assert after.recovery is not None
     incident = after.recovery.incident
     assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.MEMORY, 42, 1)
@@ -122,20 +146,20 @@ def test_launch_records_the_lost_steps_in_the_incident() -> None:
         pytest.param(look(status(0, holdings=(replace(held(0, 40), generation=7),)), status(1), catalog=()), id="snapshots do"),
     ],
 )
-def test_generation_numbers_never_start_over(seen: Observation) -> None:
+def test_generation_numbers_never_start_over(seen: GroupObservation) -> None:
     """The group's saved state is gone, but new checkpoints must still sort as the newest."""
-    assert decide_group(group(Stage.LOCATING, generation=-1, best_step=None), seen, NOW).group.generation.number == 8
+    assert decide_group(group(CoordinatorState.LOCATING, generation=-1, best_step=None), seen, NOW).group.generation.number == 8
 
 
 def test_first_launch_from_storage_says_so() -> None:
     seen = idle(catalog=(found(30),), staged={found(30).url: None})
-    assert said(decide_group(group(Stage.LOCATING), seen, NOW)) == ["Restoring"]
+    assert said(decide_group(group(CoordinatorState.LOCATING), seen, NOW)) == ["Restoring"]
 
 
 def test_first_generation_of_a_later_attempt_counts_on() -> None:
     fresh = new_group(spec(first_generation=7, prior_best_step=40), NOW - 1)
     decision = decide_group(fresh, look(status(0, generation=6), status(1, generation=6), catalog=()), NOW)
-    assert decision.actions == (Launch(7, NOTHING, 41),)
+    assert decision.actions == (LaunchGeneration(7, NOTHING, 41),)
 
 
 @pytest.mark.parametrize(
@@ -144,28 +168,35 @@ def test_first_generation_of_a_later_attempt_counts_on() -> None:
         (
             look(status(0), status(1, rank(1, generation=NEXT), generation=NEXT)),
             NOW - 1,
-            Stage.LAUNCHING,
+            CoordinatorState.LAUNCHING,
             launch(MEMORY_40),
             "Launching",
             None,
         ),
-        (look(status(0), DIED), NOW - 1, Stage.STOPPING, (StopRanks(NEXT),), "Failure", "agent_lost"),
-        (look(status(0), status(1, incarnation="other")), NOW - 1, Stage.STOPPING, (StopRanks(NEXT),), "Failure", "agent_lost"),
-        (look(status(0), status(1, problem="gone")), NOW - 1, Stage.STOPPING, (StopRanks(NEXT),), "Failure", "cannot_start"),
-        (look(status(0), status(1)), NOW - LAUNCH_S - 1, Stage.STOPPING, (StopRanks(NEXT),), "Failure", "launch_timeout"),
-        (look(status(0), AgentSeen(1, status(1), NOW - 2)), NOW - 3, Stage.LAUNCHING, launch(MEMORY_40), "Launching", None),
+        (look(status(0), DIED), NOW - 1, CoordinatorState.STOPPING, (StopRanks(NEXT),), "Failure", "agent_lost"),
+        (look(status(0), status(1, incarnation="other")), NOW - 1, CoordinatorState.STOPPING, (StopRanks(NEXT),), "Failure", "agent_lost"),
+        (look(status(0), status(1, problem="gone")), NOW - 1, CoordinatorState.STOPPING, (StopRanks(NEXT),), "Failure", "cannot_start"),
+        (look(status(0), status(1)), NOW - LAUNCH_S - 1, CoordinatorState.STOPPING, (StopRanks(NEXT),), "Failure", "launch_timeout"),
         (
-            look(status(0), AgentSeen(1, status(1), NOW - AGENT_LOST_S)),
+            look(status(0), AgentObservation(1, status(1), NOW - 2)),
+            NOW - 3,
+            CoordinatorState.LAUNCHING,
+            launch(MEMORY_40),
+            "Launching",
+            None,
+        ),
+        (
+            look(status(0), AgentObservation(1, status(1), NOW - AGENT_LOST_S)),
             NOW - 4,
-            Stage.STOPPING,
+            CoordinatorState.STOPPING,
             (StopRanks(NEXT),),
             "Failure",
             "agent_lost",
         ),
     ],
 )
-def test_launching(seen: Observation, since: float, stage: Stage, actions: Any, reason: str, cause: str | None) -> None:
-    decision = decide_group(group(Stage.LAUNCHING, since, generation=NEXT, restore=MEMORY_40), seen, NOW)
+def test_launching(seen: GroupObservation, since: float, stage: CoordinatorState, actions: Any, reason: str, cause: str | None) -> None:
+    decision = decide_group(group(CoordinatorState.LAUNCHING, since, generation=NEXT, restore=MEMORY_40), seen, NOW)
     assert short(decision) == (stage, actions, reason)
     assert decision.look_again_at == NOW + 1
     assert [i.cause for i in decision.group.history.incidents] == ([cause] if cause else [])
@@ -174,34 +205,34 @@ def test_launching(seen: Observation, since: float, stage: Stage, actions: Any, 
 def test_launched_everywhere_is_training() -> None:
     ranks = [rank(n, generation=NEXT, new_step_at=None, step=None, step_at=None, started_at=NOW) for n in (0, 1)]
     seen = look(*(status(r.node_index, r, generation=NEXT) for r in ranks))
-    decision = decide_group(group(Stage.LAUNCHING, generation=NEXT, restore=MEMORY_40), seen, NOW)
-    assert short(decision) == (Stage.TRAINING, (), "WaitingForFirstStep")
+    decision = decide_group(group(CoordinatorState.LAUNCHING, generation=NEXT, restore=MEMORY_40), seen, NOW)
+    assert short(decision) == (CoordinatorState.TRAINING, (), "WaitingForFirstStep")
 
 
-@pytest.mark.parametrize("stage", [Stage.WARMING, Stage.LOCATING, Stage.STOPPING])
+@pytest.mark.parametrize("stage", [CoordinatorState.WARMING, CoordinatorState.LOCATING, CoordinatorState.STOPPING])
 @pytest.mark.parametrize(
-    "agent", [status(1, stopped=False), status(1, rank(1)), DIED, AgentSeen(1, None), AgentSeen(1, status(1), NOW - 9)]
+    "agent", [status(1, stopped=False), status(1, rank(1)), DIED, AgentObservation(1, None), AgentObservation(1, status(1), NOW - 9)]
 )
-def test_nothing_is_launched_while_a_node_is_not_stopped(stage: Stage, agent: Any) -> None:
+def test_nothing_is_launched_while_a_node_is_not_stopped(stage: CoordinatorState, agent: Any) -> None:
     seen = look(status(0, holdings=(held(0, 40),)), agent, catalog=())
     decision = decide_group(group(stage, recovery=recovery(), restore=MEMORY_40), seen, NOW)
-    assert not [a for a in decision.actions if isinstance(a, Launch)]
-    assert decision.group.stage is not Stage.LAUNCHING
+    assert not [a for a in decision.actions if isinstance(a, LaunchGeneration)]
+    assert decision.group.stage is not CoordinatorState.LAUNCHING
 
 
 @pytest.mark.parametrize(
     ("stage", "meanwhile"),
     [
-        (Stage.LOCATING, "looking for the newest valid state"),
-        (Stage.STAGING, "reading and verifying a checkpoint"),
+        (CoordinatorState.LOCATING, "looking for the newest valid state"),
+        (CoordinatorState.STAGING, "reading and verifying a checkpoint"),
     ],
 )
 @pytest.mark.parametrize("agent", [DIED, status(1, incarnation="other")])
-def test_an_agent_that_ends_before_its_ranks_are_launched_is_a_failure(stage: Stage, meanwhile: str, agent: Any) -> None:
+def test_an_agent_that_ends_before_its_ranks_are_launched_is_a_failure(stage: CoordinatorState, meanwhile: str, agent: Any) -> None:
     """With a generation and an incident of its own, beside that of the failure before."""
     before = group(stage, restore=STORAGE_30, recovery=recovery(), incidents=(recovery().incident,))
     decision = decide_group(before, look(status(0), agent), NOW)
-    assert short(decision) == (Stage.STOPPING, (StopRanks(NEXT),), "Failure")
+    assert short(decision) == (CoordinatorState.STOPPING, (StopRanks(NEXT),), "Failure")
     assert [(i.generation, i.cause) for i in decision.group.history.incidents] == [(GENERATION - 1, "signal"), (NEXT, "agent_lost")]
     assert (
         decision.group.history.incidents[-1].message
@@ -210,8 +241,8 @@ def test_an_agent_that_ends_before_its_ranks_are_launched_is_a_failure(stage: St
     assert [f.signature for f in decision.group.history.failures] == ["agent_lost 1"]
 
 
-@pytest.mark.parametrize("stage", [Stage.LOCATING, Stage.STAGING])
-def test_a_recovery_that_ends_an_agent_each_time_is_given_up(stage: Stage) -> None:
+@pytest.mark.parametrize("stage", [CoordinatorState.LOCATING, CoordinatorState.STAGING])
+def test_a_recovery_that_ends_an_agent_each_time_is_given_up(stage: CoordinatorState) -> None:
     """Reading a checkpoint may take the memory that the kernel then ends the agent for."""
     now, before, turns = NOW, group(stage, restore=STORAGE_30, recovery=recovery()), 0
     while before.result.outcome is None:
@@ -223,27 +254,40 @@ def test_a_recovery_that_ends_an_agent_each_time_is_given_up(stage: Stage) -> No
     assert now - NOW > 1 + 2 + 4 + 8, "each turn waits longer"
 
 
-@pytest.mark.parametrize("stage", [Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.LAUNCHING, Stage.STOPPING])
-def test_an_end_before_the_ranks_run_is_immediate(stage: Stage) -> None:
+@pytest.mark.parametrize(
+    "stage",
+    [
+        CoordinatorState.PLACING,
+        CoordinatorState.WARMING,
+        CoordinatorState.LOCATING,
+        CoordinatorState.STAGING,
+        CoordinatorState.LAUNCHING,
+        CoordinatorState.STOPPING,
+    ],
+)
+def test_an_end_before_the_ranks_run_is_immediate(stage: CoordinatorState) -> None:
     decision = decide_group(group(stage, restore=STORAGE_30), look(status(0), status(1, rank(1)), end=END), NOW)
-    assert short(decision) == (Stage.CLOSING, STOP, "StoppingRanks")
+    assert short(decision) == (CoordinatorState.CLOSING, STOP, "StoppingRanks")
     assert (decision.group.result.outcome, decision.group.result.reason, said(decision)) == (Outcome.STOPPED, "Stopped", ["Ending"])
 
 
-@pytest.mark.parametrize("stage", [Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.STOPPING])
-def test_a_node_that_left_the_cluster_is_not_awaited(stage: Stage) -> None:
+@pytest.mark.parametrize(
+    "stage",
+    [CoordinatorState.PLACING, CoordinatorState.WARMING, CoordinatorState.LOCATING, CoordinatorState.STAGING, CoordinatorState.STOPPING],
+)
+def test_a_node_that_left_the_cluster_is_not_awaited(stage: CoordinatorState) -> None:
     decision = decide_group(group(stage, restore=STORAGE_30, recovery=recovery()), look(status(0), LEFT, catalog=()), NOW)
-    assert short(decision) == (Stage.CLOSING, STOP, "NodeLost")
+    assert short(decision) == (CoordinatorState.CLOSING, STOP, "NodeLost")
     assert (decision.group.result.outcome, decision.group.history.incidents[-1].action) == (Outcome.LOST, "relaunch")
     assert decision.group.result.message == "node n1 left the cluster, so the job needs other nodes"
 
 
 def test_an_end_that_was_asked_for_comes_before_the_loss_of_a_node() -> None:
-    assert decide_group(group(Stage.STOPPING), look(status(0), LEFT, end=END), NOW).group.result.outcome == Outcome.STOPPED
+    assert decide_group(group(CoordinatorState.STOPPING), look(status(0), LEFT, end=END), NOW).group.result.outcome == Outcome.STOPPED
 
 
 def test_staging_launches_only_when_all_are_stopped() -> None:
     url = "/c/30"
     seen = look(status(0, staged={url: None}), status(1, stopped=False, staged={url: None}))
-    decision = decide_group(group(Stage.STAGING, restore=RestoreOrder(Source.STORAGE, 30, url)), seen, NOW)
-    assert not [a for a in decision.actions if isinstance(a, Launch)]
+    decision = decide_group(group(CoordinatorState.STAGING, restore=RestoreOrder(Source.STORAGE, 30, url)), seen, NOW)
+    assert not [a for a in decision.actions if isinstance(a, LaunchGeneration)]

@@ -36,51 +36,63 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, GroupPhase, RankReport, ResumeResult
-from workers.policy.model.actions import TakeStacks, Unstage
-from workers.policy.model.group import Group, Stage, new_group
+from workers.policy.model.actions import TakeStacks, UnstageCheckpoints
+from workers.policy.model.group import CoordinatorState, Group, new_group
 from workers.policy.model.group_phase import describe_phase
-from workers.policy.model.observation import AGENT_LOST_S, AGENT_PAUSED_S, AgentSeen, Note, Observation
+from workers.policy.model.observation import AGENT_LOST_S, AGENT_PAUSED_S, AgentEvent, AgentObservation, GroupObservation
 from workers.policy.restart import REAL_CAUSE_S, decide_group
 
 
-def missing(seconds: float, **changes: Any) -> Observation:
-    return look(status(0, rank(0)), AgentSeen(1, status(1, rank(1)), NOW - seconds, **changes))
+def missing(seconds: float, **changes: Any) -> GroupObservation:
+    return look(status(0, rank(0)), AgentObservation(1, status(1, rank(1)), NOW - seconds, **changes))
 
 
 @pytest.mark.parametrize(
     ("seen", "stage", "actions", "reason"),
     [
-        pytest.param(ranks_seen(rank(0), rank(1)), Stage.TRAINING, (), "Training", id="all run"),
-        pytest.param(ranks_seen(ended(0), rank(1)), Stage.TRAINING, (), "Training", id="one ended with 0, the other runs"),
-        pytest.param(ranks_seen(ended(0), ended(1)), Stage.FINISHING, STOP, "WritingFinalCheckpoint", id="all ended with 0"),
-        pytest.param(ranks_seen(rank(0), KILLED), Stage.STOPPING, STOP, "Failure", id="a signal"),
-        pytest.param(ranks_seen(ended(0), KILLED), Stage.STOPPING, STOP, "Failure", id="0 and a signal is not a success"),
-        pytest.param(ranks_seen(rank(0), RAISED), Stage.SAVING, STOP, "UserError", id="an exception of the user's code"),
-        pytest.param(ranks_seen(VICTIM, rank(1)), Stage.TRAINING, (), "WaitingForCulprit", id="only a consequence yet"),
-        pytest.param(ranks_seen(VICTIM, KILLED), Stage.STOPPING, STOP, "Failure", id="consequence and cause"),
-        pytest.param(look(status(0, rank(0)), DIED), Stage.STOPPING, STOP, "Failure", id="an agent died"),
-        pytest.param(look(status(0, rank(0)), status(1, incarnation="new")), Stage.STOPPING, STOP, "Failure", id="an agent was replaced"),
-        pytest.param(missing(AGENT_LOST_S - 0.1), Stage.TRAINING, (), "Training", id="an agent missed some beats"),
-        pytest.param(missing(AGENT_LOST_S), Stage.STOPPING, STOP, "Failure", id="an agent missed too many beats, Ray does not know why"),
-        pytest.param(missing(6, alive=True), Stage.TRAINING, (), "Training", id="Ray knows of no death: it pauses"),
-        pytest.param(missing(AGENT_PAUSED_S, alive=True), Stage.STOPPING, STOP, "Failure", id="for too long"),
-        pytest.param(missing(0.1, node_lost=True), Stage.STOPPING, STOP, "Failure", id="its node has ended, says Ray"),
+        pytest.param(ranks_seen(rank(0), rank(1)), CoordinatorState.TRAINING, (), "Training", id="all run"),
+        pytest.param(ranks_seen(ended(0), rank(1)), CoordinatorState.TRAINING, (), "Training", id="one ended with 0, the other runs"),
+        pytest.param(ranks_seen(ended(0), ended(1)), CoordinatorState.FINISHING, STOP, "WritingFinalCheckpoint", id="all ended with 0"),
+        pytest.param(ranks_seen(rank(0), KILLED), CoordinatorState.STOPPING, STOP, "Failure", id="a signal"),
+        pytest.param(ranks_seen(ended(0), KILLED), CoordinatorState.STOPPING, STOP, "Failure", id="0 and a signal is not a success"),
+        pytest.param(ranks_seen(rank(0), RAISED), CoordinatorState.SAVING, STOP, "UserError", id="an exception of the user's code"),
+        pytest.param(ranks_seen(VICTIM, rank(1)), CoordinatorState.TRAINING, (), "WaitingForCulprit", id="only a consequence yet"),
+        pytest.param(ranks_seen(VICTIM, KILLED), CoordinatorState.STOPPING, STOP, "Failure", id="consequence and cause"),
+        pytest.param(look(status(0, rank(0)), DIED), CoordinatorState.STOPPING, STOP, "Failure", id="an agent died"),
+        pytest.param(
+            look(status(0, rank(0)), status(1, incarnation="new")), CoordinatorState.STOPPING, STOP, "Failure", id="an agent was replaced"
+        ),
+        pytest.param(missing(AGENT_LOST_S - 0.1), CoordinatorState.TRAINING, (), "Training", id="an agent missed some beats"),
+        pytest.param(
+            missing(AGENT_LOST_S), CoordinatorState.STOPPING, STOP, "Failure", id="an agent missed too many beats, Ray does not know why"
+        ),
+        pytest.param(missing(6, alive=True), CoordinatorState.TRAINING, (), "Training", id="Ray knows of no death: it pauses"),
+        pytest.param(missing(AGENT_PAUSED_S, alive=True), CoordinatorState.STOPPING, STOP, "Failure", id="for too long"),
+        pytest.param(missing(0.1, node_lost=True), CoordinatorState.STOPPING, STOP, "Failure", id="its node has ended, says Ray"),
         pytest.param(
             ranks_seen(rank(0, step_at=NOW - 11), rank(1, step_at=NOW - 11)),
-            Stage.TRAINING,
+            CoordinatorState.TRAINING,
             (TakeStacks(NOW),),
             "Examining",
             id="no step for long: evidence first",
         ),
         pytest.param(
-            look(AgentSeen(0, None), AgentSeen(1, None)), Stage.TRAINING, (), "Training", id="a new coordinator has heard nothing yet"
+            look(AgentObservation(0, None), AgentObservation(1, None)),
+            CoordinatorState.TRAINING,
+            (),
+            "Training",
+            id="a new coordinator has heard nothing yet",
         ),
         pytest.param(
-            ranks_seen(rank(0, signaled_by_us=True, exit_code=1), rank(1)), Stage.TRAINING, (), "Training", id="ended by our signal"
+            ranks_seen(rank(0, signaled_by_us=True, exit_code=1), rank(1)),
+            CoordinatorState.TRAINING,
+            (),
+            "Training",
+            id="ended by our signal",
         ),
     ],
 )
-def test_training(seen: Observation, stage: Stage, actions: Any, reason: str) -> None:
+def test_training(seen: GroupObservation, stage: CoordinatorState, actions: Any, reason: str) -> None:
     assert short(decide_group(TRAINS, seen, NOW)) == (stage, actions, reason)
 
 
@@ -99,7 +111,7 @@ def test_training(seen: Observation, stage: Stage, actions: Any, reason: str) ->
         (STARTS.with_progress(reports_steps=False), ranks_seen(silent(0)), NOW + 60),
     ],
 )
-def test_when_to_look_again(before: Group, seen: Observation, look_again_at: float | None) -> None:
+def test_when_to_look_again(before: Group, seen: GroupObservation, look_again_at: float | None) -> None:
     assert decide_group(before, seen, NOW).look_again_at == (None if look_again_at is None else pytest.approx(look_again_at, abs=1e-3))
 
 
@@ -113,7 +125,7 @@ def test_when_to_look_again(before: Group, seen: Observation, look_again_at: flo
         (look(status(0, rank(0)), DIED), "agent_lost", FailureClass.INFRASTRUCTURE, None, "n1", "restart_in_place"),
     ],
 )
-def test_incident(seen: Observation, cause: str, kind: FailureClass, blamed_rank: int | None, blamed_node: str, action: str) -> None:
+def test_incident(seen: GroupObservation, cause: str, kind: FailureClass, blamed_rank: int | None, blamed_node: str, action: str) -> None:
     after = decide_group(TRAINS, seen, NOW).group
     incident = after.history.incidents[-1]
     assert (incident.cause, incident.kind, incident.blamed_rank, incident.blamed_node) == (cause, kind, blamed_rank, blamed_node)
@@ -126,11 +138,11 @@ def test_incident(seen: Observation, cause: str, kind: FailureClass, blamed_rank
 def test_repeated_steps_are_shown_and_may_be_saved() -> None:
     again = change_group(STARTS, restore=RestoreOrder(Source.STORAGE, 20, "/c/20"), best_step=40, recovery=recovery(), started_at=NOW - 99)
     starting = decide_group(again, ranks_seen(rank(0, step=25, new_step_at=None), rank(1, **FRESH)), NOW).group
-    assert (starting.stepping, describe_phase(starting)[1]) == (False, "waiting for the first new step")
+    assert (starting.is_stepping, describe_phase(starting)[1]) == (False, "waiting for the first new step")
     stepping = decide_group(again, ranks_seen(*(rank(n, step=25, new_step_at=None) for n in (0, 1))), NOW).group
-    assert (stepping.stage, stepping.generation.training, stepping.stepping) == (Stage.TRAINING, False, True)
+    assert (stepping.stage, stepping.generation.training, stepping.is_stepping) == (CoordinatorState.TRAINING, False, True)
     assert describe_phase(stepping) == (GroupPhase.RECOVERING, "repeating steps 21 to 40")
-    assert not stepping.with_generation(number=GENERATION + 1).stepping
+    assert not stepping.with_generation(number=GENERATION + 1).is_stepping
 
 
 READ_AT = {"/c/30": None}
@@ -151,7 +163,7 @@ FRESH = {"restored_at": None, "step": None, "step_at": None, "new_step_at": None
 def test_a_staged_checkpoint_stays_until_all_ranks_have_restored(ranks: tuple[RankReport, ...], freed: bool) -> None:
     seen = look(*(status(r.node_index, r, staged=READ_AT) for r in ranks))
     for before in (TRAINS, STARTS):
-        assert (Unstage() in decide_group(before, seen, NOW).actions) is freed
+        assert (UnstageCheckpoints() in decide_group(before, seen, NOW).actions) is freed
 
 
 def test_a_later_attempt_expects_steps_where_an_earlier_one_reported_them() -> None:
@@ -159,7 +171,10 @@ def test_a_later_attempt_expects_steps_where_an_earlier_one_reported_them() -> N
     launched = ranks_seen(silent(0), silent(1))
     for prior, training in ((40, False), (None, True)):
         before = change_group(
-            new_group(spec(prior_best_step=prior), NOW), stage=Stage.TRAINING, generation=GENERATION, incarnations=STARTS.incarnations
+            new_group(spec(prior_best_step=prior), NOW),
+            stage=CoordinatorState.TRAINING,
+            generation=GENERATION,
+            incarnations=STARTS.incarnations,
         )
         decision = decide_group(before, launched, NOW)
         assert decision.group.generation.training is training
@@ -168,14 +183,14 @@ def test_a_later_attempt_expects_steps_where_an_earlier_one_reported_them() -> N
 
 def test_a_consequence_alone_is_judged_after_a_moment() -> None:
     decision = decide_group(TRAINS, ranks_seen(VICTIM, rank(1)), NOW - 0.1 + REAL_CAUSE_S + 0.001)
-    assert short(decision) == (Stage.STOPPING, STOP, "Failure")
+    assert short(decision) == (CoordinatorState.STOPPING, STOP, "Failure")
     assert decision.group.history.incidents[-1].kind == FailureClass.UNKNOWN
 
 
 def test_a_consequence_is_not_judged_before_the_other_node_has_answered() -> None:
     """If a node loses power, its neighbors fail first. Ray reports the node only then."""
     failed_at = NOW - 0.1
-    quiet = AgentSeen(1, status(1, rank(1)), heard_at=failed_at - 0.2)
+    quiet = AgentObservation(1, status(1, rank(1)), heard_at=failed_at - 0.2)
     seen = look(status(0, VICTIM), quiet)
     waits = decide_group(TRAINS, seen, failed_at + REAL_CAUSE_S + 0.2)
     assert (waits.reason, waits.look_again_at) == ("WaitingForCulprit", pytest.approx(failed_at + AGENT_LOST_S))
@@ -202,7 +217,7 @@ def test_first_new_step_ends_the_recovery() -> None:
     assert (decision.reason, decision.group.recovery, said(decision)) == ("Training", None, ["Recovered"])
     assert decision.group.history.incidents[-1].recovery_seconds == pytest.approx(0.5)
     assert decision.group.log.events[-1].message == "signal: recovered in 0.500 s from memory, 0 steps lost"
-    warned = decide_group(before.say(NOW - 9, EventReason.STATE_NOT_SAVED, "an average"), ranks_seen(*ranks), NOW)
+    warned = decide_group(before.with_event(NOW - 9, EventReason.STATE_NOT_SAVED, "an average"), ranks_seen(*ranks), NOW)
     assert warned.group.log.events[-1].message.endswith("0 steps repeated, but the resume may be wrong: see StateNotSaved")
 
 
@@ -210,7 +225,7 @@ def test_a_finished_job_that_reported_no_step_has_still_run() -> None:
     before = STARTS.with_progress(reports_steps=False, best_step=None)
     ranks = [replace(silent(n), exit_code=0, ended_at=NOW) for n in (0, 1)]
     decision = decide_group(before, ranks_seen(*ranks), NOW)
-    assert short(decision) == (Stage.FINISHING, STOP, "WritingFinalCheckpoint")
+    assert short(decision) == (CoordinatorState.FINISHING, STOP, "WritingFinalCheckpoint")
     assert decision.group.started_at == NOW
 
 
@@ -225,5 +240,5 @@ def test_best_step_and_attachment_are_remembered() -> None:
 )
 def test_a_jump_counts_only_after_an_unverified_resume(verdict: str, age: int, warns: bool) -> None:
     group = TRAINS.with_verification(resumes=(ResumeResult(GENERATION - age, Verification(verdict)),))
-    seen = replace(ranks_seen(rank(0), rank(1)), notes=(Note(EventReason.CURVE_JUMPED, "it jumped", generation=GENERATION - 1),))
+    seen = replace(ranks_seen(rank(0), rank(1)), notes=(AgentEvent(EventReason.CURVE_JUMPED, "it jumped", generation=GENERATION - 1),))
     assert ("CurveJumped" in said(decide_group(group, seen, NOW))) == warns

@@ -25,11 +25,11 @@ from tests.workers.make import (
 )  # fmt: skip
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, Origin, Outcome, RankReport
-from workers.policy.model.group import Stage
-from workers.policy.model.observation import Observation
+from workers.policy.model.group import CoordinatorState
+from workers.policy.model.observation import GroupObservation
 from workers.policy.restart import decide_group
 
-TRAINS = group(Stage.TRAINING, training=True, started_at=NOW - 15)
+TRAINS = group(CoordinatorState.TRAINING, training=True, started_at=NOW - 15)
 LEFT_ALL = (ended(0), ended(1))
 
 
@@ -71,7 +71,7 @@ def test_a_resumed_rank_that_had_nothing_left_to_do_is_complete() -> None:
 
 @pytest.mark.parametrize(("best_step", "asks", "warned"), [(None, {}, True), (40, {}, False), (None, {"files": ("x",)}, False)])
 def test_an_end_without_any_progress_causes_a_warning(best_step: int | None, asks: dict[str, Any], warned: bool) -> None:
-    before = group(Stage.FINISHING, best_step=best_step, reports_steps=best_step is not None, given=spec(**asks))
+    before = group(CoordinatorState.FINISHING, best_step=best_step, reports_steps=best_step is not None, given=spec(**asks))
     after = decide_group(before, idle(), NOW)
     assert after.group.result.outcome == Outcome.SUCCEEDED
     assert ("FinishedWithoutProgress" in said(after)) is warned
@@ -79,7 +79,9 @@ def test_an_end_without_any_progress_causes_a_warning(best_step: int | None, ask
 
 @pytest.mark.parametrize("trained", [True, False])
 def test_a_job_for_a_trainer_says_if_none_has_trained(trained: bool) -> None:
-    before = group(Stage.FINISHING, best_step=40, reports_steps=trained, given=replace(spec(files=("x",)), framework="lightning"))
+    before = group(
+        CoordinatorState.FINISHING, best_step=40, reports_steps=trained, given=replace(spec(files=("x",)), framework="lightning")
+    )
     assert ("StateNotSaved" in said(decide_group(before, idle(), NOW))) is not trained
 
 
@@ -104,7 +106,7 @@ def test_a_non_finite_metric_is_reported_once_per_generation() -> None:
         (ranks_seen(rank(0), replace(NAN, nonfinite_since=None)), "Training"),
     ],
 )
-def test_a_job_may_roll_back_on_metrics_that_stay_non_finite(seen: Observation, reason: str) -> None:
+def test_a_job_may_roll_back_on_metrics_that_stay_non_finite(seen: GroupObservation, reason: str) -> None:
     decision = decide_group(replace(TRAINS, spec=spec(stop_on_nan=True)), seen, NOW)
     assert decision.reason == reason
     if reason == "RollingBack":
@@ -138,7 +140,7 @@ DONE = {"phase": RankPhase.DONE}
     ],
 )
 def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...], unsaved: str | None) -> None:
-    before = group(Stage.ENDING, NOW - 31, end=END, reports_steps=ranks[0].reports_steps)
+    before = group(CoordinatorState.ENDING, NOW - 31, end=END, reports_steps=ranks[0].reports_steps)
     after = decide_group(before, ranks_seen(*ranks), NOW)
     messages = [e.message for e in after.group.log.events if e.reason == "Ending" and e.rank is not None]
     assert after.group.result.outcome == Outcome.STOPPED
@@ -148,7 +150,7 @@ def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...]
 
 
 def test_a_script_without_steps_is_relaunched_not_recovered() -> None:
-    before = group(Stage.TRAINING, reports_steps=False, recovery=recovery(last_step=None))
+    before = group(CoordinatorState.TRAINING, reports_steps=False, recovery=recovery(last_step=None))
     after = decide_group(before, ranks_seen(silent(0, started_at=NOW - 0.5), silent(1, started_at=NOW - 0.5)), NOW)
     (event,) = [e for e in after.group.log.events if e.reason == "Recovered"]
     assert "relaunched in 0.500 s; the script reports no steps" in event.message
@@ -158,6 +160,6 @@ def test_a_script_without_steps_is_relaunched_not_recovered() -> None:
 def test_a_job_that_starts_where_another_ended_says_so_if_it_makes_no_step(reached: int | None, warned: bool) -> None:
     given = spec(origin=Origin("job-before", "/storage/job-before/checkpoints/40", 40))
     ranks = (ended(0, step=reached), ended(1, step=reached))
-    before = group(Stage.FINISHING, given=given, ranks=ranks, restore=RestoreOrder(Source.STORAGE, 40, "/c/40"))
+    before = group(CoordinatorState.FINISHING, given=given, ranks=ranks, restore=RestoreOrder(Source.STORAGE, 40, "/c/40"))
     message = decide_group(before, idle(), NOW).group.result.message
     assert ("it started from step 40 and made no new step" in message) is warned

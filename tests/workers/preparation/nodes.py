@@ -12,9 +12,9 @@ from typing import Any
 from tests.workers.make import spec
 from workers.contract.group_spec import GroupSpec, RuntimeSpec
 from workers.preparation.cache import NodeCache
-from workers.preparation.context import Preparation
+from workers.preparation.context import PreparationContext
 from workers.preparation.node import prepare_node
-from workers.preparation.runtime import Runtime
+from workers.preparation.runtime import PreparedRuntime
 
 _NUMBERS = itertools.count()
 
@@ -37,17 +37,19 @@ class Node:
         (folder / "tmp").mkdir(parents=True, exist_ok=True)
         self.folder, self.cache = folder, NodeCache(folder / "cache", 1 << 40)
         self.env = {"PATH": os.environ["PATH"], "HOME": str(folder), "PIP_CONFIG_FILE": os.devnull, "UV_HTTP_RETRIES": "0", **env}
-        self.preparations: list[Preparation] = []
+        self.preparations: list[PreparationContext] = []
         self.work = folder / "work"
         self.done: list[str] = []
 
-    def preparation(self, given: GroupSpec, **secrets: str) -> Preparation:
-        new: Preparation = Preparation(given, "n0", self.folder / "tmp", self.env, secrets, lambda: self.done.append(new.doing))
+    def preparation(self, given: GroupSpec, **secrets: str) -> PreparationContext:
+        new: PreparationContext = PreparationContext(
+            given, "n0", self.folder / "tmp", self.env, secrets, lambda: self.done.append(new.doing)
+        )
         new.cache, new.work = self.cache, self.work
         self.preparations.append(new)
         return new
 
-    def prepare(self, given: GroupSpec, is_first: bool = True, **secrets: str) -> Runtime:
+    def prepare(self, given: GroupSpec, is_first: bool = True, **secrets: str) -> PreparedRuntime:
         return prepare_node(self.preparation(given, **secrets), is_first)
 
     @property
@@ -59,11 +61,11 @@ class Node:
             preparation.close()
 
 
-def output(runtime: Runtime, *command: str) -> str:
+def output(runtime: PreparedRuntime, *command: str) -> str:
     return subprocess.run(
         command, env={"PATH": os.defpath, **runtime.env}, cwd="/", capture_output=True, text=True, check=True
     ).stdout.strip()
 
 
-def version(runtime: Runtime, module: str) -> str:
+def version(runtime: PreparedRuntime, module: str) -> str:
     return output(runtime, runtime.python, "-c", f"import {module}; print({module}.VERSION)")

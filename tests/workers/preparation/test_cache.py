@@ -13,7 +13,7 @@ import pytest
 
 from tests.users import NOBODY, needs_root
 from workers.preparation import cache as module
-from workers.preparation.cache import Entry, NodeCache, set_writable
+from workers.preparation.cache import CacheEntry, NodeCache, set_writable
 
 MB = 1 << 20
 
@@ -38,7 +38,7 @@ def fill(folder: Path) -> None:
     set_writable(folder, False)
 
 
-def use(cache: NodeCache, name: str, make: Callable[[Path], None] = fill) -> Entry:
+def use(cache: NodeCache, name: str, make: Callable[[Path], None] = fill) -> CacheEntry:
     return cache.use(name, make, lambda: None)
 
 

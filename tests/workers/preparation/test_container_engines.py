@@ -6,7 +6,15 @@ import pytest
 from pydantic import ValidationError
 
 from orchestrator.core.spec.runtime import Runtime
-from workers.preparation.container_engines import AMD, NVIDIA, Engine, digests_of, hidden_variables, is_missing, with_registry
+from workers.preparation.container_engines import (
+    AMD,
+    NVIDIA,
+    ContainerEngine,
+    hidden_variables,
+    is_image_missing,
+    select_digests,
+    with_registry,
+)
 
 DIGEST = f"@sha256:{'0' * 64}"
 
@@ -16,7 +24,7 @@ DIGEST = f"@sha256:{'0' * 64}"
     [("podman", NVIDIA, "--device=nvidia.com/gpu=all"), ("docker", NVIDIA, "--gpus=all"), ("apptainer", AMD, "--rocm")],
 )
 def test_gpus_and_the_operators_options_come_before_the_image(engine: str, device: str, option: str) -> None:
-    command = Engine(engine, engine, ("--volume=/data",), (7, 8), ()).command("IMAGE", "python", {}, [device], {})
+    command = ContainerEngine(engine, engine, ("--volume=/data",), (7, 8), ()).command("IMAGE", "python", {}, [device], {})
     assert command.index(option) < command.index("--volume=/data") < command.index("IMAGE")
 
 
@@ -41,12 +49,12 @@ def test_the_node_hides_no_variable_of_the_image_but_chooses_the_gpus() -> None:
 )
 def test_a_name_leads_to_its_own_repository(name: str, full: str, known: str) -> None:
     assert with_registry(name) == full
-    assert digests_of(name, [f"other.io/python{DIGEST}", known + DIGEST]) == [known + DIGEST]
+    assert select_digests(name, [f"other.io/python{DIGEST}", known + DIGEST]) == [known + DIGEST]
 
 
 def test_a_registry_that_refuses_a_name_differs_from_an_engine_that_refuses_its_user() -> None:
-    assert is_missing("reading manifest 1 in docker.io/a/b: requested access to the resource is denied")
-    assert not is_missing("permission denied while trying to connect to the Docker daemon socket")
+    assert is_image_missing("reading manifest 1 in docker.io/a/b: requested access to the resource is denied")
+    assert not is_image_missing("permission denied while trying to connect to the Docker daemon socket")
 
 
 @pytest.mark.parametrize("image", ["python", "nvcr.io/nvidia/pytorch:25.01-py3", f"host:5000/a:1{DIGEST}", "/images/a.sif"])

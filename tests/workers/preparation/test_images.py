@@ -22,7 +22,7 @@ import fsspec
 import psutil
 import pytest
 
-from keepstep.system.process_tree import os_state
+from keepstep.system.process_tree import read_process_state
 from tests.users import NOBODY, needs_root
 from tests.workers.local_agents import led, led_spec
 from tests.workers.local_group import coordinated
@@ -35,11 +35,11 @@ from workers.contract.secrets import Secrets
 from workers.evidence.stacks import take_stacks
 from workers.launchers.warm_inventory import trim_launchers
 from workers.preparation import cache
-from workers.preparation.container_engines import ENGINE, OPTIONS, PODMAN, Engine
+from workers.preparation.container_engines import ENGINE, OPTIONS, PODMAN, ContainerEngine
 from workers.preparation.context import CannotPrepare, UnusableJob
 from workers.preparation.image import open_image
-from workers.preparation.image_pull import Images
-from workers.system.processes import AGENT_MARK, CLUSTER_MARK, container_folder, sweep
+from workers.preparation.image_pull import ImagePuller
+from workers.system.processes import AGENT_MARK, CLUSTER_MARK, clean_up_group, container_folder
 
 pytestmark = pytest.mark.slow
 
@@ -119,7 +119,7 @@ def eventually(holds: Callable[[], object]) -> None:
 
 
 def have_ended(*pids: int) -> bool:
-    return all(os_state(pid) in (None, "Z") for pid in pids)
+    return all(read_process_state(pid) in (None, "Z") for pid in pids)
 
 
 def is_seen_training(pid: int) -> bool:
@@ -227,7 +227,7 @@ def test_a_killed_agent_leaves_no_container_even_if_its_launcher_is_frozen(podma
         finally:
             agent.kill()
             agent.wait()
-            assert sweep(given.key) == []
+            assert clean_up_group(given.key) == []
     eventually(lambda: have_ended(launcher, rank, facts(tmp_path)[3]) and not podman.containers())
 
 
@@ -248,7 +248,7 @@ def running_agent(given: GroupSpec, raylet: tuple[str, ...] = ()) -> Iterator[ps
 @pytest.fixture
 def warm_job(podman: Podman, tmp_path: Path) -> Iterator[GroupSpec]:
     yield (given := replace(in_image(tmp_path), warm=True))
-    sweep(given.job_id)
+    clean_up_group(given.job_id)
     eventually(lambda: not podman.containers())
 
 
@@ -264,7 +264,7 @@ def test_new_agents_and_attempts_fork_in_the_same_container_until_the_job_ends(p
         old_tmp = Path(json.loads((tmp_path / "job/work/variables.json").read_text())["TMPDIR"])
         launcher.suspend()
         reaper.suspend()  # so only the container can end the daemon
-    assert sweep(warm_job.key, keep_snapshots=True) == []
+    assert clean_up_group(warm_job.key, keep_snapshots=True) == []
     eventually(lambda: have_ended(rank.pid, facts(tmp_path)[3]))
     assert not old_tmp.exists()
     with running_agent(relaunched := replace(warm_job, attempt=2)) as rank:
@@ -272,7 +272,7 @@ def test_new_agents_and_attempts_fork_in_the_same_container_until_the_job_ends(p
         assert set(podman.containers()) <= set(containers)
         assert [one.framework for one in trim_launchers(tmp_path / "warm")] == ["plain"]
         assert os.listdir(f"/proc/{rank.pid}/root{old_tmp.parents[1]}") == [container_folder(warm_job.job_id).name]
-    assert sweep(warm_job.key) == sweep(relaunched.key) == []
+    assert clean_up_group(warm_job.key) == clean_up_group(relaunched.key) == []
     eventually(lambda: have_ended(warm.pid) and not podman.containers())
     assert not container_folder(warm_job.job_id).exists()
 
@@ -375,7 +375,7 @@ def test_a_broken_engine_is_not_the_users_error(node: Node, tmp_path: Path) -> N
 
 def test_a_job_keeps_its_image_when_the_tag_moves(podman: Podman, node: Node, tmp_path: Path) -> None:
     def get(given: GroupSpec, name: str) -> str:
-        return Images(node.preparation(given), Engine(PODMAN, "podman", (), (), ()), node.env).of_job(name)[0]
+        return ImagePuller(node.preparation(given), ContainerEngine(PODMAN, "podman", (), (), ()), node.env).of_job(name)[0]
 
     def publish(name: str) -> str:
         content = podman.add_empty(name)

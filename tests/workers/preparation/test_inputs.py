@@ -27,8 +27,8 @@ from workers.contract.group_spec import GroupSpec, InputSpec
 from workers.contract.messages import FailureClass
 from workers.preparation import inputs
 from workers.preparation.context import CannotPrepare, ChangedInput, UnusableJob
-from workers.preparation.input_listing import encode
-from workers.preparation.input_sources import source_of
+from workers.preparation.input_listing import encode_listing
+from workers.preparation.input_sources import open_input_source
 from workers.preparation.node import prepare_node
 
 FILES = {"a.txt": b"first", "empty": b"", "deep/er/b [1]*.bin": bytes(range(256)) * 999}
@@ -193,7 +193,7 @@ def test_an_object_cannot_leave_the_copy(bucket: str, new_node: Callable[[], Nod
 def test_a_forged_record_lets_no_object_leave_the_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     outside, given = tmp_path / "outside", reading(tmp_path, bucket)
     fsspec.filesystem("s3").call_s3("put_object", Bucket="bucket", Key=f"data/{outside}", Body=b"x")
-    fill(given.storage_url, {"inputs/data.json.gz": encode(source_of(given.inputs[0], {}).listing())})
+    fill(given.storage_url, {"inputs/data.json.gz": encode_listing(open_input_source(given.inputs[0], {}).listing())})
     with pytest.raises(CannotPrepare, match="cannot be the name of a file"):
         new_node().prepare(given)
     assert not outside.exists()

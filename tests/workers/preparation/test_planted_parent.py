@@ -12,8 +12,8 @@ from tests.users import needs_root
 from tests.workers.preparation.nodes import Node, job
 from workers.contract.messages import Origin
 from workers.coordinator.checkpoint_listing import read_origin
-from workers.preparation.container_engines import APPTAINER, Engine
-from workers.preparation.image_pull import PIN, Images
+from workers.preparation.container_engines import APPTAINER, ContainerEngine
+from workers.preparation.image_pull import PIN, ImagePuller
 from workers.storage.owner import Fenced
 from workers.system.file_rights import FileUser, file_rights_of
 
@@ -36,7 +36,7 @@ def test_a_stranger_cannot_choose_the_image(tmp_path: Path, uid: int, expected: 
     (parent / PIN).write_text(json.dumps({"name": name, "id": "sha256:stored", "digests": ["other@sha256:stored"]}))
     node = Node(tmp_path / "node")
     retry = node.preparation(job(tmp_path, changes={"parent_url": str(parent)}))
-    _, content = Images(retry, Engine(APPTAINER, "true", (), (), ()), node.env).of_job(name)
+    _, content = ImagePuller(retry, ContainerEngine(APPTAINER, "true", (), (), ()), node.env).of_job(name)
     node.close()
     assert content == expected
 

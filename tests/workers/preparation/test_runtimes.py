@@ -28,7 +28,7 @@ from workers.contract.messages import NodePlace
 from workers.preparation import resolver
 from workers.preparation.cache import NodeCache
 from workers.preparation.context import CannotPrepare, UnusableJob
-from workers.preparation.lock import Lock
+from workers.preparation.lock import PackageLock
 from workers.preparation.uv import index_variables
 
 
@@ -59,8 +59,8 @@ def node(new_node: Callable[..., Node]) -> Node:
     return new_node()
 
 
-def lock_of(given: Any) -> Lock:
-    return Lock.parse(Path(given.storage_url, "pylock.toml").read_text())
+def lock_of(given: Any) -> PackageLock:
+    return PackageLock.parse(Path(given.storage_url, "pylock.toml").read_text())
 
 
 def log_of(given: Any) -> str:

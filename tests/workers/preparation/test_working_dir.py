@@ -13,7 +13,7 @@ import pytest
 from tests.users import needs_root
 from workers.preparation import working_dir
 from workers.preparation.context import CannotPrepare, UnusableJob
-from workers.preparation.working_dir import prepare, saved_folder
+from workers.preparation.working_dir import prepare_working_dir, saved_folder
 from workers.storage.folders import local_path, open_folder
 
 
@@ -63,7 +63,7 @@ def test_work_checkpoints_and_logs_lie_in_one_folder(url: str) -> None:
 
 
 def test_unpacked_below_the_jobs_folder(storage: Path, code: str) -> None:
-    work = prepare(str(storage), "job-x", code)
+    work = prepare_working_dir(str(storage), "job-x", code)
     assert (work, saved_folder(work)) == (storage / "work", storage / "saved")
     assert tree(work) == ["lib/a.py", "run.sh", "train.py"]
     assert (work / "train.py").read_text() == "print(1)\n"
@@ -72,39 +72,39 @@ def test_unpacked_below_the_jobs_folder(storage: Path, code: str) -> None:
 
 
 def test_without_a_bundle_it_is_empty(storage: Path) -> None:
-    work = prepare(f"file://{storage}", "job-x", None)
+    work = prepare_working_dir(f"file://{storage}", "job-x", None)
     assert (work, tree(work), (storage / "saved").is_dir()) == (storage / "work", [], True)
 
 
 def test_a_later_node_or_attempt_keeps_what_a_script_wrote(storage: Path, code: str) -> None:
     """Another node, or a later attempt."""
-    work = prepare(str(storage), "job-x", code)
+    work = prepare_working_dir(str(storage), "job-x", code)
     (work / "output.txt").write_text("mine")
     (work / "train.py").write_text("print(2)\n")
     (saved_folder(work) / "model").write_text("weights")
-    assert prepare(str(storage), "job-x", code) == work
+    assert prepare_working_dir(str(storage), "job-x", code) == work
     assert (work / "output.txt").read_text() == "mine"
     assert (work / "train.py").read_text() == "print(2)\n"
     assert (storage / "saved" / "model").read_text() == "weights"
 
 
 def test_it_is_unpacked_once(storage: Path, code: str) -> None:
-    prepare(str(storage), "job-x", code)
+    prepare_working_dir(str(storage), "job-x", code)
     os.remove(code)
-    assert tree(prepare(str(storage), "job-x", code)) == ["lib/a.py", "run.sh", "train.py"]
+    assert tree(prepare_working_dir(str(storage), "job-x", code)) == ["lib/a.py", "run.sh", "train.py"]
 
 
 def test_the_node_that_is_second_takes_the_directory_of_the_first(storage: Path, code: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Both found none and unpacked; only one rename can win."""
-    unpack = working_dir.unpack
+    unpack = working_dir.unpack_bundle
 
     def another_is_faster(url: str, into: Path) -> None:
         unpack(url, into)
         (storage / "work").mkdir()
         (storage / "work" / "output.txt").write_text("of the first node")
 
-    monkeypatch.setattr(working_dir, "unpack", another_is_faster)
-    work = prepare(str(storage), "job-x", code)
+    monkeypatch.setattr(working_dir, "unpack_bundle", another_is_faster)
+    work = prepare_working_dir(str(storage), "job-x", code)
     assert tree(work) == ["output.txt"]
     assert sorted(p.name for p in storage.iterdir()) == [".unpacked", "saved", "work"]
 
@@ -112,18 +112,18 @@ def test_the_node_that_is_second_takes_the_directory_of_the_first(storage: Path,
 @pytest.mark.parametrize("name", ["keepstep/__init__.py", "keepstep.py", "keepstep/deep/x.txt"])
 def test_code_that_hides_our_package_is_refused(storage: Path, tmp_path: Path, name: str) -> None:
     with pytest.raises(UnusableJob, match="would hide the package that scripts import; rename it"):
-        prepare(str(storage), "job-x", bundle(tmp_path / "code.zip", {"train.py": "", name: ""}))
+        prepare_working_dir(str(storage), "job-x", bundle(tmp_path / "code.zip", {"train.py": "", name: ""}))
 
 
 @pytest.mark.parametrize("name", ["api/__init__.py", "orchestrator/x.py", "workers/__init__.py", "lib/keepstep.py", "keepstep_jobs.py"])
 def test_other_names_are_free(storage: Path, tmp_path: Path, name: str) -> None:
-    assert name in tree(prepare(str(storage), "job-x", bundle(tmp_path / "code.zip", {name: ""})))
+    assert name in tree(prepare_working_dir(str(storage), "job-x", bundle(tmp_path / "code.zip", {name: ""})))
 
 
 def test_a_bundle_that_is_not_a_zip(storage: Path, tmp_path: Path) -> None:
     (tmp_path / "code.zip").write_bytes(b"not a zip")
     with pytest.raises(UnusableJob, match=r"cannot unpack the bundle: File is not a zip file"):
-        prepare(str(storage), "job-x", str(tmp_path / "code.zip"))
+        prepare_working_dir(str(storage), "job-x", str(tmp_path / "code.zip"))
     assert list(storage.iterdir()) == []
 
 
@@ -131,13 +131,13 @@ def test_a_bundle_that_was_cut(storage: Path, code: str) -> None:
     data = Path(code).read_bytes()
     Path(code).write_bytes(data[: len(data) // 2])
     with pytest.raises(CannotPrepare):
-        prepare(str(storage), "job-x", code)
+        prepare_working_dir(str(storage), "job-x", code)
     assert not (storage / "work").exists()
 
 
 def test_a_bundle_that_is_gone(storage: Path, tmp_path: Path) -> None:
     with pytest.raises(CannotPrepare, match=r"No such file or directory.*none\.zip"):
-        prepare(str(storage), "job-x", str(tmp_path / "none.zip"))
+        prepare_working_dir(str(storage), "job-x", str(tmp_path / "none.zip"))
     assert list(storage.iterdir()) == []
 
 
@@ -145,19 +145,19 @@ def test_a_bundle_that_comes_back_whole_is_taken_at_the_next_try(storage: Path, 
     path = tmp_path / "code.zip"
     path.write_bytes(b"half")
     with pytest.raises(CannotPrepare):
-        prepare(str(storage), "job-x", str(path))
-    assert tree(prepare(str(storage), "job-x", bundle(path, {"train.py": ""}))) == ["train.py"]
+        prepare_working_dir(str(storage), "job-x", str(path))
+    assert tree(prepare_working_dir(str(storage), "job-x", bundle(path, {"train.py": ""}))) == ["train.py"]
 
 
 def test_a_path_that_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(CannotPrepare, match=r"checkpoint\.storage: the job cannot write") as caught:
-        prepare(str(tmp_path / "file" / "job-x"), "job-x", None)
+        prepare_working_dir(str(tmp_path / "file" / "job-x"), "job-x", None)
     assert not isinstance(caught.value, UnusableJob)
 
 
 def test_entries_stay_below_the_directory(storage: Path, tmp_path: Path) -> None:
-    work = prepare(str(storage), "job-x", bundle(tmp_path / "code.zip", {"../../escaped.py": "", "/abs.py": ""}))
+    work = prepare_working_dir(str(storage), "job-x", bundle(tmp_path / "code.zip", {"../../escaped.py": "", "/abs.py": ""}))
     assert tree(work) == ["abs.py", "escaped.py"]
     assert not (tmp_path / "escaped.py").exists()
 
@@ -169,7 +169,7 @@ def test_with_an_object_store_it_lies_on_the_node(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(working_dir, "USERS_TMP", tmp_path / "keepstep-0")
     with fsspec.open("memory://bundles/code.zip", "wb") as remote:
         remote.write(Path(code).read_bytes())
-    work = prepare("memory://jobs/job-x", "job-x", "memory://bundles/code.zip")
+    work = prepare_working_dir("memory://jobs/job-x", "job-x", "memory://bundles/code.zip")
     assert work == tmp_path / "keepstep-0" / "job-x" / "work"
     assert (tmp_path / "keepstep-0").stat().st_mode & 0o777 == 0o700
     assert tree(work) == ["lib/a.py", "run.sh", "train.py"]
@@ -183,7 +183,7 @@ def test_a_bundle_with_a_flipped_byte(tmp_path: Path) -> None:
     data[40] ^= 0xFF
     path.write_bytes(data)
     with pytest.raises(CannotPrepare):
-        prepare(str(tmp_path / "job"), "job-x", str(path))
+        prepare_working_dir(str(tmp_path / "job"), "job-x", str(path))
 
 
 @needs_root
@@ -192,4 +192,4 @@ def test_a_folder_that_another_user_has_planted_is_refused(tmp_path: Path) -> No
     (planted := tmp_path / "job-aaaaaaaaaaaa" / "work").mkdir(parents=True)
     os.chown(planted.parent, 1, 1)
     with pytest.raises(UnusableJob, match="all users can write"):
-        working_dir.prepare(str(planted.parent), planted.parent.name, None)
+        working_dir.prepare_working_dir(str(planted.parent), planted.parent.name, None)

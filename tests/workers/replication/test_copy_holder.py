@@ -21,7 +21,7 @@ from safetensors.numpy import load_file
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from keepstep.snapshot.formats.checkpoint_format import rank_file
-from keepstep.snapshot.writing.admission import slots_that_fit
+from keepstep.snapshot.writing.admission import count_fitting_slots
 from tests.workers.local_agents import led_spec
 from workers.contract.messages import Grant, GroupReport, NodePlace, NodeReport, Outcome
 from workers.replication.copy_store import CopyStore
@@ -184,7 +184,7 @@ def test_a_copy_that_the_replacement_cannot_fetch_is_saved(tmp_path: Path, monke
     async def scenario() -> None:
         async with copied(tmp_path, monkeypatch) as job:
             await job.lose_node()
-            monkeypatch.setattr("workers.replication.fetcher.Fetcher._make_room", fill_memory)
+            monkeypatch.setattr("workers.replication.fetcher.SnapshotFetcher._make_room", fill_memory)
             await job.grant(nodes=(NodePlace(job.nodes.next_index, "other"),))
             outcome = await job.group.until(lambda: job.report.outcome, WAIT_S)
             assert (outcome, job.report.unsaved, job.report.checkpoints[0].step) == (Outcome.LOST, None, 1)
@@ -201,7 +201,7 @@ def test_a_copy_that_can_be_neither_fetched_nor_saved_is_fetched_again(tmp_path:
             monkeypatch.setattr("workers.policy.recovery.last_copy.REFETCH_S", 0.5)
             await job.lose_node()
             with monkeypatch.context() as broken:
-                broken.setattr("workers.replication.fetcher.Fetcher._make_room", fill_memory)
+                broken.setattr("workers.replication.fetcher.SnapshotFetcher._make_room", fill_memory)
                 await job.grant(nodes=(NodePlace(job.nodes.next_index, "other"),))
                 await job.group.until(lambda: job.report.generation >= 2, WAIT_S)
             await job.train(is_copied=False)
@@ -255,9 +255,9 @@ def test_a_copy_gives_way_to_the_snapshots_of_another_job(tmp_path: Path, monkey
 
             monkeypatch.setattr(shutil, "disk_usage", measure)
             monkeypatch.setattr("keepstep.snapshot.writing.memory_reclaim.WAIT_S", WAIT_S)
-            assert await asyncio.to_thread(slots_that_fit, tmp_path, 200_000, 1) == 3
+            assert await asyncio.to_thread(count_fitting_slots, tmp_path, 200_000, 1) == 3
             assert holder.store.list_steps() == [1, 2]
-            assert await asyncio.to_thread(slots_that_fit, tmp_path, 1_000_000, 1) == 3
+            assert await asyncio.to_thread(count_fitting_slots, tmp_path, 1_000_000, 1) == 3
             assert (job.copied_step, job.nodes.failed_holders, job.report.incidents) == (0, {"other"}, ())
 
     asyncio.run(scenario())

@@ -17,19 +17,19 @@ import pytest
 
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.slots import HEADER, copy_path, headers, holdings
+from keepstep.snapshot.formats.slots import HEADER, copy_path, iter_headers, list_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.workers.replication.ports import flip, listening
-from workers.replication.channel import Channel
+from workers.replication.channel import PeerChannel
 from workers.replication.copy_sender import CopySender, choose_pause
-from workers.replication.copy_store import CopyStore, Held, Offer
-from workers.replication.lifeline import Lifeline, LifelineWatch, open_lifeline
-from workers.replication.peer_server import Port
-from workers.replication.rounds import Rounds, Seat
-from workers.replication.sources import Read, extents
+from workers.replication.copy_store import CopyAck, CopyOffer, CopyStore
+from workers.replication.lifeline import LifelineRequest, LifelineWatch, open_lifeline
+from workers.replication.peer_server import PeerServer
+from workers.replication.rounds import RoundPosition, RoundRunner
+from workers.replication.sources import ReadRange, list_extents
 
-SEAT = Seat(0, 0, (0,), 1)
+SEAT = RoundPosition(0, 0, (0,), 1)
 
 
 def until(holds: Callable[[], Any]) -> None:
@@ -42,14 +42,14 @@ def until(holds: Callable[[], Any]) -> None:
 class Pair:
     """A rank with 8 frozen blocks and a counter, and its holder."""
 
-    def __init__(self, node: Path, holder: Path, port: Port) -> None:
+    def __init__(self, node: Path, holder: Path, port: PeerServer) -> None:
         self.node, self.holder, self.port = node, holder, port
         self.store = CopyStore(holder, lambda: None, lambda: None)
         self.store.serve(port)
         self.writer = SnapshotWriter(node, RankPosition(0, 1, 0, 1, 0), 0)
 
     def write(self, step: int) -> None:
-        if self.writer.takes(step, False):
+        if self.writer.accepts_snapshot(step, False):
             draft = self.writer.draft(step, {"frozen": np.arange(BLOCK)}, {"count": np.full(4, step)}, False, large=True)
             assert draft is not None
             self.writer.copy(draft)
@@ -57,22 +57,22 @@ class Pair:
     def send(self, step: int, is_damaged: bool = False, generation: int = 0, restored: int = 0, **forged: Any) -> int:
         """Return the bytes that the holder asked for."""
         self.write(step)
-        path, header = next((path, header) for *_, path, header in headers(self.node, [0]) if header.step == step)
+        path, header = next((path, header) for *_, path, header in iter_headers(self.node, [0]) if header.step == step)
         if is_damaged:
             flip(path, header.own_sections()[0].stop - 1)
         data, sent = path.read_bytes(), 0
-        kinds: tuple[type[Any], ...] = (Read, Held)
-        with contextlib.closing(Channel.open(self.port.address)) as channel:
-            channel.send(Offer(generation, restored, (replace(header, **forged),)))
-            while isinstance(read := channel.receive(*kinds), Read):
+        kinds: tuple[type[Any], ...] = (ReadRange, CopyAck)
+        with contextlib.closing(PeerChannel.open(self.port.address)) as channel:
+            channel.send(CopyOffer(generation, restored, (replace(header, **forged),)))
+            while isinstance(read := channel.receive(*kinds), ReadRange):
                 sent += read.size
-                for at, size in extents(header, read.address.part, read.start, read.size):
+                for at, size in list_extents(header, read.address.part, read.start, read.size):
                     channel.send_bytes(data[at : at + size])
         return sent
 
     def list_sound(self) -> list[int]:
         folders = (copy_path(self.holder, 0, step).parent for step in self.store.list_steps())
-        return [held.step for folder in folders for held in holdings(folder, [0], True) if held.valid]
+        return [held.step for folder in folders for held in list_snapshots(folder, [0], True) if held.valid]
 
 
 @pytest.fixture
@@ -173,7 +173,7 @@ def test_a_sealed_store_does_not_change(pair: Pair) -> None:
 
 
 def test_rounds_keep_the_step_that_is_being_sent(pair: Pair) -> None:
-    rounds = Rounds(pair.node, SEAT, None, lambda: pair.writer.newest, print)
+    rounds = RoundRunner(pair.node, SEAT, None, lambda: pair.writer.newest, print)
     try:
         pair.write(1)
         until(lambda: rounds.call and rounds.call.verdict.safe == 1)
@@ -213,8 +213,8 @@ def test_the_pause_bounds_the_cost(sent_s: float, step_s: float, pause_s: float)
 def test_only_a_lifeline_that_closes_without_leave_shows_an_end(pair: Pair) -> None:
     watch = LifelineWatch(pair.port, lambda: None)
     open_lifeline(pair.port.address, "leaves").set()
-    with contextlib.closing(Channel.open(pair.port.address)) as channel:
-        channel.send(Lifeline("dies"))
+    with contextlib.closing(PeerChannel.open(pair.port.address)) as channel:
+        channel.send(LifelineRequest("dies"))
         time.sleep(0.1)
         assert watch.find_end() is None
     until(lambda: (end := watch.find_end()) and end.incarnation == "dies")

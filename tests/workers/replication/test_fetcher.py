@@ -15,21 +15,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.slots import HEADER, Header, holdings, read_header, slot_path
+from keepstep.snapshot.formats.slots import HEADER, SlotHeader, list_snapshots, read_header, slot_path
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.peer_nodes import flip
 from tests.workers.make import spec
 from tests.workers.replication.ports import listening
 from workers.agent.state.share_writer import ShareWriter
-from workers.contract.agent_messages import Fetch, Holder, Repair
+from workers.contract.agent_messages import FetchPlan, ShareRepair, SnapshotHolder
 from workers.contract.orders import WriteShare
 from workers.replication import fetcher as fetching
-from workers.replication.fetcher import Cancelled, Fetcher, Wanted
-from workers.replication.sources import Address, Fill, MemorySource, PeerSource, Replica, Source
+from workers.replication.fetcher import FetchCancelledError, FetchRequest, SnapshotFetcher
+from workers.replication.sources import BufferFiller, MemorySource, PeerSource, ReplicaSource, SectionAddress, SnapshotSource
 from workers.system.background import start_thread
 
 NOISE = np.random.default_rng(0).integers(0, 256, 4 * BLOCK, np.uint8)
@@ -39,15 +39,15 @@ NOISE = np.random.default_rng(0).integers(0, 256, 4 * BLOCK, np.uint8)
 class Way:
     """The way to a source. ``meddle`` gets each piece that arrives, and ``pieces`` lists their sizes."""
 
-    source: Source
+    source: SnapshotSource
     meddle: Callable[[memoryview], object] = len
     pieces: list[int] = field(default_factory=list)
 
-    def header(self, address: Address) -> Header:
+    def header(self, address: SectionAddress) -> SlotHeader:
         return self.source.header(address)
 
     @contextlib.contextmanager
-    def read(self, address: Address, start: int, size: int) -> Iterator[Fill]:
+    def read(self, address: SectionAddress, start: int, size: int) -> Iterator[BufferFiller]:
         with self.source.read(address, start, size) as fill:
 
             def pass_on(target: memoryview) -> None:
@@ -71,13 +71,13 @@ def peer(tmp_path: Path) -> Iterator[PeerSource]:
         yield PeerSource(port.address)
 
 
-def wanted(*sources: Source) -> Wanted:
-    return Wanted(7, 2, 1, sources, sources)
+def wanted(*sources: SnapshotSource) -> FetchRequest:
+    return FetchRequest(7, 2, 1, sources, sources)
 
 
 def usable(shm: Path) -> list[tuple[bool, bool]]:
     """Return (valid, pinned) of each complete slot."""
-    return [(held.valid, held.pinned) for held in holdings(shm, [1], verify=True)]
+    return [(held.valid, held.pinned) for held in list_snapshots(shm, [1], verify=True)]
 
 
 def damage_block(piece: memoryview) -> None:
@@ -87,7 +87,7 @@ def damage_block(piece: memoryview) -> None:
 
 def test_a_sound_slot_needs_no_source(tmp_path: Path) -> None:
     write(tmp_path)
-    assert not Fetcher(tmp_path).slot(wanted())
+    assert not SnapshotFetcher(tmp_path).slot(wanted())
 
 
 @pytest.mark.parametrize(("damage", "blocks"), [("block", 1), ("description", 0), ("end", 2)])
@@ -98,16 +98,16 @@ def test_a_repair_takes_only_what_is_damaged(tmp_path: Path, peer: PeerSource, d
         os.truncate(path, image.start + 2 * BLOCK + 5)
     else:
         flip(path, image.start + BLOCK + 5 if damage == "block" else text.start + 3)
-    assert Fetcher(tmp_path).slot(wanted(way))
+    assert SnapshotFetcher(tmp_path).slot(wanted(way))
     assert before.startswith(path.read_bytes())
     assert (usable(tmp_path), way.pieces.count(BLOCK)) == ([(True, True)], blocks)
 
 
 def test_a_block_that_was_damaged_on_the_way_comes_from_the_next_source(tmp_path: Path, peer: PeerSource) -> None:
     with pytest.raises(StateError, match=r"own part of rank 1 .* does not match its checksum"):
-        Fetcher(tmp_path).slot(wanted(Way(peer, damage_block)))
+        SnapshotFetcher(tmp_path).slot(wanted(Way(peer, damage_block)))
     assert usable(tmp_path) == []
-    Fetcher(tmp_path).slot(wanted(Way(peer, damage_block), second := Way(peer)))
+    SnapshotFetcher(tmp_path).slot(wanted(Way(peer, damage_block), second := Way(peer)))
     assert (usable(tmp_path), second.pieces) == ([(True, False)], [BLOCK])
 
 
@@ -119,7 +119,7 @@ def test_a_broken_connection_is_resumed_however_long_it_has_run(tmp_path: Path, 
 
     monkeypatch.setattr(fetching, "RETRY_S", 0.01)
     way = Way(peer, break_once)
-    Fetcher(tmp_path).slot(wanted(way))
+    SnapshotFetcher(tmp_path).slot(wanted(way))
     assert usable(tmp_path) == [(True, False)]
     assert sum(way.pieces) == read_header(slot_path(tmp_path, 1, 0)).end - HEADER + BLOCK
 
@@ -127,11 +127,11 @@ def test_a_broken_connection_is_resumed_however_long_it_has_run(tmp_path: Path, 
 def test_an_unreachable_source_is_skipped_or_given_up(tmp_path: Path, peer: PeerSource, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        gone = PeerSource(InboxAddress(*closed.getsockname(), "token"))
+        gone = PeerSource(PeerAddress(*closed.getsockname(), "token"))
         with monkeypatch.context() as patch, pytest.raises(StateError, match="refused"):  # noqa: PT012
             patch.setattr(fetching, "UNREACHABLE_S", 0.0)
-            Fetcher(tmp_path).slot(wanted(gone))
-        Fetcher(tmp_path).slot(wanted(gone, peer))
+            SnapshotFetcher(tmp_path).slot(wanted(gone))
+        SnapshotFetcher(tmp_path).slot(wanted(gone, peer))
     assert usable(tmp_path) == [(True, False)]
 
 
@@ -141,21 +141,21 @@ def test_cancel_waits_for_no_source_and_nothing_is_written_afterwards(tmp_path: 
             stalled.set()
             resume.wait(60)
 
-    stalled, resume, fetcher = threading.Event(), threading.Event(), Fetcher(tmp_path)
+    stalled, resume, fetcher = threading.Event(), threading.Event(), SnapshotFetcher(tmp_path)
     call = start_thread(fetcher.slot, wanted(Way(peer, stall)))
     assert stalled.wait(60)
     fetcher.cancel()
     before = slot_path(tmp_path, 1, 0).read_bytes()
     assert not call.done()
     resume.set()
-    assert isinstance(call.exception(60), Cancelled)
+    assert isinstance(call.exception(60), FetchCancelledError)
     assert (slot_path(tmp_path, 1, 0).read_bytes(), usable(tmp_path)) == (before, [])
 
 
 def test_a_rank_that_shares_nothing_needs_no_replica(tmp_path: Path) -> None:
     write(tmp_path / "peer", shared=False)
     with listening(tmp_path / "peer") as port:
-        Fetcher(tmp_path).slot(replace(wanted(PeerSource(port.address)), shared=()))
+        SnapshotFetcher(tmp_path).slot(replace(wanted(PeerSource(port.address)), shared=()))
     assert usable(tmp_path) == [(True, False)]
 
 
@@ -166,7 +166,7 @@ def test_a_replica_serves_although_its_rank_has_taken_other_snapshots(tmp_path: 
         writer = SnapshotWriter(tmp_path / str(rank), RankPosition(rank, 2, 0, 1, 0), 0)
         for step in steps:
             writer.write(step, {"frozen": NOISE, "trained": NOISE + step}, {}, pin=False)
-    Fetcher(tmp_path).slot(Wanted(7, 2, 1, [MemorySource(tmp_path / "1")], [Replica(MemorySource(tmp_path / "0"), 0)]))
+    SnapshotFetcher(tmp_path).slot(FetchRequest(7, 2, 1, [MemorySource(tmp_path / "1")], [ReplicaSource(MemorySource(tmp_path / "0"), 0)]))
     assert usable(tmp_path) == [(True, False)]
 
 
@@ -174,14 +174,14 @@ def test_an_older_step_stays_in_case_the_fetch_fails(tmp_path: Path, peer: PeerS
     writer = SnapshotWriter(tmp_path, RankPosition(1, 2, 0, 1, 0), 0)
     for step in (6, 8):
         writer.write(step, {}, {}, pin=False)
-    Fetcher(tmp_path).slot(wanted(peer))
-    assert sorted(held.step for held in holdings(tmp_path, [1], verify=True) if held.valid) == [6, 7]
+    SnapshotFetcher(tmp_path).slot(wanted(peer))
+    assert sorted(held.step for held in list_snapshots(tmp_path, [1], verify=True) if held.valid) == [6, 7]
 
 
 def test_a_fetch_for_the_final_checkpoint_counts_as_progress_before_storage_gets_a_byte(tmp_path: Path) -> None:
-    async def write_share(holders: tuple[Holder]) -> int:
+    async def write_share(holders: tuple[SnapshotHolder]) -> int:
         writer = ShareWriter(spec(storage_url=str(tmp_path / "storage")), 0, tmp_path / "shm")
-        call = asyncio.create_task(writer.write(WriteShare(7, 0, (Repair(1, 0, (Fetch(1, holders, holders),)),))))
+        call = asyncio.create_task(writer.write(WriteShare(7, 0, (ShareRepair(1, 0, (FetchPlan(1, holders, holders),)),))))
         await asyncio.sleep(0)
         writing = writer._writing
         with pytest.raises(StateError, match="rank 0"):  # it has no snapshot, so only the fetch can report progress
@@ -191,4 +191,4 @@ def test_a_fetch_for_the_final_checkpoint_counts_as_progress_before_storage_gets
 
     write(tmp_path / "peer")
     with listening(tmp_path / "peer") as port:
-        assert asyncio.run(write_share((Holder(2, 1, port.address),))) > NOISE.size
+        assert asyncio.run(write_share((SnapshotHolder(2, 1, port.address),))) > NOISE.size

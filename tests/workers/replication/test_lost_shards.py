@@ -17,15 +17,15 @@ from safetensors.numpy import load_file
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.checkpoint_format import rank_file
-from keepstep.snapshot.formats.slots import headers
+from keepstep.snapshot.formats.slots import iter_headers
 from tests.workers.local_agents import led_spec
 from tests.workers.replication.ports import flip
 from workers.agent.actor import Agent
-from workers.checkpoint.catalog import verify
+from workers.checkpoint.catalog import verify_checkpoint
 from workers.contract.messages import Grant, NodePlace
-from workers.policy.model.group import Stage
-from workers.replication.copies import copies
-from workers.replication.parity_file import held_parity
+from workers.policy.model.group import CoordinatorState
+from workers.replication.copies import list_copies
+from workers.replication.parity_file import list_held_parity
 
 if TYPE_CHECKING:
     from tests.workers.local_group import Group
@@ -137,7 +137,7 @@ def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story:
             await job.train()
             await job.train()
             await story(job)
-            assert group.coordinator.group.stored.checkpoints == () or group.coordinator.group.stage is Stage.ENDED
+            assert group.coordinator.group.stored.checkpoints == () or group.coordinator.group.stage is CoordinatorState.ENDED
             assert all(incident.cause != "exception" for incident in group.coordinator.group.history.incidents)
 
     asyncio.run(main())
@@ -167,14 +167,14 @@ def test_survivors_save_the_share_of_a_lost_node(tmp_path: Path, monkeypatch: py
         await job.group.until(lambda: coordinator.group.roster.lost)
         if suspended:
             await coordinator.end(0.0, True, 1)
-        await job.group.until(lambda: coordinator.group.stage is Stage.ENDED, WAIT_S)
+        await job.group.until(lambda: coordinator.group.stage is CoordinatorState.ENDED, WAIT_S)
         assert coordinator.group.result.unsaved is None
         (saved,) = coordinator.group.stored.checkpoints
-        assert (saved.step, verify(saved.url)) == (2, None)
+        assert (saved.step, verify_checkpoint(saved.url)) == (2, None)
         for rank in range(3):
             (weights,) = (array for array in load_file(f"{saved.url}/{rank_file(rank)}").values() if array.size == 2_500_000)
             assert (weights == np.random.default_rng(rank).integers(0, 2**20, 2_500_000) + 2).all()
-        assert [(rank, header.step) for rank, *_, header in headers(stand_in.context.shm, range(3))] == [
+        assert [(rank, header.step) for rank, *_, header in iter_headers(stand_in.context.shm, range(3))] == [
             (0, 2),
             (1, 2),
         ]  # no more than before
@@ -188,11 +188,11 @@ def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_pat
         assert await job.lose(2) == (Source.PEER, 2)
         await job.train()
         for agent in job.agents:
-            state = next(header.end for *_, header in headers(agent.context.shm, agent.context.training_ranks))
+            state = next(header.end for *_, header in iter_headers(agent.context.shm, agent.context.training_ranks))
             assert sum(path.stat().st_blocks * 512 for path in agent.context.shm.rglob("*") if path.is_file()) < 3 * state
 
         generation, damaged = job.group.coordinator.group.generation.number, job.agents[1]
-        flip(next(path for *_, path, header in headers(damaged.context.shm, [1]) if header.step == job.step), 10**7)
+        flip(next(path for *_, path, header in iter_headers(damaged.context.shm, [1]) if header.step == job.step), 10**7)
         os.kill(damaged.ranks.pids()[1], signal.SIGKILL)
         assert await job.restored(generation) == (Source.PEER, 3)
         await job.train()
@@ -209,7 +209,7 @@ def test_two_nodes_behind_broken_links_are_left_to_the_next_attempt(tmp_path: Pa
         await job.train()
         coordinator = job.group.coordinator
         await job.group.lose_nodes(*coordinator.group.spec.nodes[1:])
-        await job.group.until(lambda: coordinator.group.stage is Stage.ENDED, WAIT_S)
+        await job.group.until(lambda: coordinator.group.stage is CoordinatorState.ENDED, WAIT_S)
         assert "a new attempt waits for them" in coordinator.group.result.message
 
     run(tmp_path, monkeypatch, PLAIN, 3, story)
@@ -223,11 +223,11 @@ def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: P
             assert sizes(job) == {len(job.agents) + 1}  # the restored step stays protected
             await job.train()
             await job.group.until(
-                lambda: sizes(job) == {len(job.agents)} - {1} and not any(copies(agent.context.shm) for agent in job.agents)
+                lambda: sizes(job) == {len(job.agents)} - {1} and not any(list_copies(agent.context.shm) for agent in job.agents)
             )
 
     def sizes(job: Job) -> set[int]:
-        return {held.world_size for agent in job.agents for held in held_parity(agent.context.shm)}
+        return {held.world_size for agent in job.agents for held in list_held_parity(agent.context.shm)}
 
     run(tmp_path, monkeypatch, FULLY_SHARD, 4, story, min_nodes=1, shrink_s=0.0)
 

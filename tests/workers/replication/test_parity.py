@@ -14,19 +14,19 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.slots import Part, SlotPart, headers
+from keepstep.snapshot.formats.slots import SectionKind, SlotSection, iter_headers
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.workers.replication.ports import flip, listening
-from workers.contract.agent_messages import HeldParity, Member
-from workers.replication.channel import Channel
-from workers.replication.parity import SCRUB, Parity
-from workers.replication.parity_file import HEAD, Head, drop_parity, held_parity, parity_files, row_at
+from workers.contract.agent_messages import HeldParity, ParityMember
+from workers.replication.channel import PeerChannel
+from workers.replication.parity import SCRUB, ParityWriter
+from workers.replication.parity_file import HEAD, ParityHeader, drop_parity, iter_parity_files, list_held_parity, row_offset
 from workers.replication.parity_rebuild import ParitySource
-from workers.replication.sources import Address, MemorySource, Source, size_of
+from workers.replication.sources import MemorySource, SectionAddress, SnapshotSource, section_size
 from workers.system.background import start_thread
 
 EVEN = [[4 * BLOCK]] * 3
@@ -44,8 +44,8 @@ class Nodes:
         ]
         self.size = len(self.home)
         self.writers = [SnapshotWriter(self.shm[node], RankPosition(rank, self.size, 0, 1, 0), 0) for rank, node in enumerate(self.home)]
-        members = [Member(port, tuple(r for r, home in enumerate(self.home) if home == node)) for node, port in enumerate(self.ports)]
-        self.parity = [Parity(shm, members[node + 1 :] + members[:node], self.size) for node, shm in enumerate(self.shm)]
+        members = [ParityMember(port, tuple(r for r, home in enumerate(self.home) if home == node)) for node, port in enumerate(self.ports)]
+        self.parity = [ParityWriter(shm, members[node + 1 :] + members[:node], self.size) for node, shm in enumerate(self.shm)]
 
     def snapshot(self, step: int) -> None:
         for writer, weights in zip(self.writers, self.weights, strict=True):
@@ -64,9 +64,9 @@ class Nodes:
         others = {other: self.ports[home] for other, home in enumerate(self.home) if home != node}
         return ParitySource(tuple(reversed(self.ports[node + 1 :] + self.ports[:node])), others)
 
-    def read(self, source: Source, rank: int, step: int, start: int = 0, size: int | None = None) -> bytes:
-        address = Address(step, self.size, rank, Part.OWN)
-        data = memoryview(bytearray(size_of(source.header(address), Part.OWN) if size is None else size))
+    def read(self, source: SnapshotSource, rank: int, step: int, start: int = 0, size: int | None = None) -> bytes:
+        address = SectionAddress(step, self.size, rank, SectionKind.OWN)
+        data = memoryview(bytearray(section_size(source.header(address), SectionKind.OWN) if size is None else size))
         with source.read(address, start, len(data)) as fill:
             for at in range(0, len(data), BLOCK + 4321):
                 fill(data[at : at + BLOCK + 4321])
@@ -78,14 +78,14 @@ class Nodes:
     def accepted(self, rank: int, step: int) -> bytes | None:
         """Return the rebuilt part if a reader would use it."""
         with contextlib.suppress(StateError):
-            header = self.source(rank).header(Address(step, self.size, rank, Part.OWN))
+            header = self.source(rank).header(SectionAddress(step, self.size, rank, SectionKind.OWN))
             data = memoryview(self.read(self.source(rank), rank, step))
-            if SlotPart("", data[: header.own_arrays], data[header.own_arrays :]).is_sound(header.own_xxh3):
+            if SlotSection("", data[: header.own_arrays], data[header.own_arrays :]).matches_checksum(header.own_xxh3):
                 return bytes(data)
         return None
 
-    def file(self, node: int, step: int) -> tuple[Path, Head]:
-        return next((path, head) for path, _, head in parity_files(self.shm[node]) if head and head.step == step)
+    def file(self, node: int, step: int) -> tuple[Path, ParityHeader]:
+        return next((path, head) for path, _, head in iter_parity_files(self.shm[node]) if head and head.step == step)
 
 
 Make = Callable[[Sequence[Sequence[int]]], Nodes]
@@ -126,7 +126,7 @@ def test_two_steps_take_two_stripes_of_memory_and_the_kept_one_is_never_touched(
     for step in (2, 3, 4):
         nodes.snapshot(step)
         nodes.parity[0].protect(step)
-    assert held_parity(nodes.shm[0]) == (HeldParity(1, 4, ((1, 2, 3),)), HeldParity(4, 4, ((1, 2, 3),)))
+    assert list_held_parity(nodes.shm[0]) == (HeldParity(1, 4, ((1, 2, 3),)), HeldParity(4, 4, ((1, 2, 3),)))
     assert sum(path.stat().st_size for path in nodes.shm[0].glob("parity*")) < 2 * 4.2 * BLOCK
     nodes.parity[0].keep({1, 4})
     nodes.snapshot(5)
@@ -134,20 +134,20 @@ def test_two_steps_take_two_stripes_of_memory_and_the_kept_one_is_never_touched(
         nodes.parity[0].protect(5)
     assert nodes.file(0, 1)[0].read_bytes() == kept
     drop_parity(nodes.shm[0], lambda head: head.step <= 1)
-    assert [held.step for held in held_parity(nodes.shm[0])] == [1]
+    assert [held.step for held in list_held_parity(nodes.shm[0])] == [1]
 
 
 def test_new_groups_protect_the_restored_step_again_and_then_reuse_its_old_parity(make: Make) -> None:
     nodes = make(EVEN)
     nodes.protect(1)
     for generation, ranks, held in ((1, (1, 2), ((1, 2),)), (2, (2, 1), ((1, 2), (2, 1)))):
-        parity = Parity(nodes.shm[0], [Member(nodes.ports[rank], (rank,)) for rank in ranks], 3, generation, restored=1)
+        parity = ParityWriter(nodes.shm[0], [ParityMember(nodes.ports[rank], (rank,)) for rank in ranks], 3, generation, restored=1)
         parity.protect(1)
-        assert held_parity(nodes.shm[0]) == (HeldParity(1, 3, held),)
+        assert list_held_parity(nodes.shm[0]) == (HeldParity(1, 3, held),)
         assert nodes.accepted(1, 1) == nodes.original(1, 1)
     nodes.snapshot(2)
     parity.protect(2)
-    assert held_parity(nodes.shm[0]) == (HeldParity(1, 3, ((2, 1),)), HeldParity(2, 3, ((2, 1),)))
+    assert list_held_parity(nodes.shm[0]) == (HeldParity(1, 3, ((2, 1),)), HeldParity(2, 3, ((2, 1),)))
 
 
 @pytest.mark.slow
@@ -155,8 +155,8 @@ def test_only_rows_that_changed_are_sent_again(make: Make, monkeypatch: pytest.M
     nodes = make([[12 * BLOCK]] * 4)
     nodes.protect(1)
     nodes.protect(2)
-    sent, send = [], Channel.send_file
-    monkeypatch.setattr(Channel, "send_file", lambda self, file, start, size: (sent.append(size), send(self, file, start, size)))
+    sent, send = [], PeerChannel.send_file
+    monkeypatch.setattr(PeerChannel, "send_file", lambda self, file, start, size: (sent.append(size), send(self, file, start, size)))
     nodes.protect(3)
     assert sum(sent) < 4 * 3.1 * BLOCK  # the first row of each stripe
     nodes.weights[2][7 * BLOCK] += 1
@@ -177,7 +177,7 @@ def test_a_reused_file_follows_a_state_that_grows_and_shrinks(make: Make) -> Non
 def test_a_flipped_bit_in_a_row_that_never_changes_is_repaired(make: Make) -> None:
     nodes = make([[3 * BLOCK]] * 2)
     nodes.protect(1)
-    flip(nodes.file(0, 1)[0], row_at(2))
+    flip(nodes.file(0, 1)[0], row_offset(2))
     assert nodes.accepted(1, 1) is None
     for step in range(2, 2 * SCRUB + 2):
         nodes.protect(step)
@@ -191,7 +191,7 @@ def test_a_damaged_slot_gives_no_parity_and_no_wrong_rebuild(make: Make, section
     nodes = make(EVEN)
     nodes.protect(1)
     right = nodes.original(0, 1)
-    _, _, path, header = next(headers(nodes.shm[1], [1]))
+    _, _, path, header = next(iter_headers(nodes.shm[1], [1]))
     arrays, text = header.own_sections()
     flip(path, {"header": 40, "arrays": arrays.start + BLOCK + 5, "checksums": text.start, "description": text.stop - 1}[section])
     assert nodes.accepted(0, 1) == (None if section in ("header", "arrays") else right)
@@ -199,7 +199,7 @@ def test_a_damaged_slot_gives_no_parity_and_no_wrong_rebuild(make: Make, section
     drop_parity(nodes.shm[holder], lambda _: False)
     with pytest.raises(StateError, match="rank 1 at step 1"):
         nodes.parity[holder].protect(1)
-    assert held_parity(nodes.shm[holder]) == ()
+    assert list_held_parity(nodes.shm[holder]) == ()
 
 
 @pytest.mark.parametrize(("section", "survives"), [("head", False), ("rows", False), ("checksums", True), ("description", True)])
@@ -216,18 +216,18 @@ def test_a_flipped_bit_in_parity_is_never_used(make: Make, section: str, survive
 def test_a_slot_that_is_overwritten_during_the_transfer_gives_no_parity(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = make([[3 * BLOCK]] * 2)
     nodes.snapshot(1)
-    send = Channel.send_file
+    send = PeerChannel.send_file
 
-    def overwrite_first(channel: Channel, file: int, start: int, size: int) -> None:
+    def overwrite_first(channel: PeerChannel, file: int, start: int, size: int) -> None:
         if size == BLOCK and nodes.writers[1].newest == 1:
             nodes.snapshot(2)
             nodes.snapshot(3)
         send(channel, file, start, size)
 
-    monkeypatch.setattr(Channel, "send_file", overwrite_first)
+    monkeypatch.setattr(PeerChannel, "send_file", overwrite_first)
     with pytest.raises(StateError, match="overwritten"):
         nodes.parity[0].protect(1)
-    assert held_parity(nodes.shm[0]) == ()
+    assert list_held_parity(nodes.shm[0]) == ()
 
 
 def test_parity_takes_no_memory_that_is_not_free(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -241,7 +241,7 @@ def test_parity_takes_no_memory_that_is_not_free(make: Make, monkeypatch: pytest
 
 def test_an_interrupt_does_not_wait_for_a_silent_node(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        parity = Parity(tmp_path, [Member(InboxAddress(*silent.getsockname(), "token"), (1,))], 2)
+        parity = ParityWriter(tmp_path, [ParityMember(PeerAddress(*silent.getsockname(), "token"), (1,))], 2)
         call = start_thread(parity.protect, 1)
         with silent.accept()[0]:
             parity.interrupt()
@@ -251,7 +251,7 @@ def test_an_interrupt_does_not_wait_for_a_silent_node(tmp_path: Path) -> None:
 
 def follow(nodes: Nodes, restored: int, ranks: Sequence[int] = (1, 2)) -> None:
     """Begin the next generation on the first node."""
-    parity = Parity(nodes.shm[0], [Member(nodes.ports[rank], (rank,)) for rank in ranks], len(ranks) + 1, 1, restored)
+    parity = ParityWriter(nodes.shm[0], [ParityMember(nodes.ports[rank], (rank,)) for rank in ranks], len(ranks) + 1, 1, restored)
     parity.take_over(nodes.parity[0], restored)
     nodes.parity[0] = parity
 
@@ -269,7 +269,7 @@ def test_a_restart_discards_newer_parity_but_keeps_its_memory(make: Make, is_tor
 
     mapped = list_mappings()
     follow(nodes, restored=1)
-    assert [held.step for held in held_parity(nodes.shm[0])] == [1]
+    assert [held.step for held in list_held_parity(nodes.shm[0])] == [1]
     assert nodes.accepted(1, 1) == nodes.original(1, 1)
     nodes.protect(3)
     assert nodes.accepted(1, 3) == nodes.original(1, 3)
@@ -291,7 +291,7 @@ def test_a_file_that_an_old_thread_may_still_write_is_not_reused(make: Make) -> 
     nodes.snapshot(3)
     with nodes.parity[0]._reserving:  # holds the thread after it has opened its file
         call = start_thread(nodes.parity[0].protect, 3)
-        while len(held_parity(nodes.shm[0])) == 2 and not call.done():
+        while len(list_held_parity(nodes.shm[0])) == 2 and not call.done():
             time.sleep(0.001)
         follow(nodes, restored=2)
     assert list(nodes.shm[0].glob("parity*")) == [nodes.file(0, 2)[0]]

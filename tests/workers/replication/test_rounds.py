@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.protocol.round_files import RoundFiles, Verdict
+from keepstep.protocol.round_files import RoundFiles, RoundVerdict
 from keepstep.reasons import EventReason
-from keepstep.snapshot.formats.slots import Part, holdings
+from keepstep.snapshot.formats.slots import SectionKind, list_snapshots
 from keepstep.state.tree import StateError
 from keepstep.system import free_memory
 from tests.keepstep.local_runs import flip_in_slot
@@ -20,9 +20,9 @@ from tests.workers.local_agents import Led, led, led_spec
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import SafeSteps
 from workers.replication import round_rules, rounds
-from workers.replication.channel import Channel
-from workers.replication.parity_file import held_parity
-from workers.replication.round_rules import Answer, Call
+from workers.replication.channel import PeerChannel
+from workers.replication.parity_file import list_held_parity
+from workers.replication.round_rules import RoundRequest, RoundResponse
 
 pytestmark = pytest.mark.slow
 
@@ -60,14 +60,15 @@ class Job:
     async def train_until_safe(self, protected: bool = True) -> None:
         """Take the steps up to the next one that a round wants."""
         files = [RoundFiles(agent.context.shm) for agent in self.agents]
-        await self.until(lambda: all((each.verdict() or Verdict()).next > self.step for each in files))
-        await self.train((files[0].verdict() or Verdict()).next - self.step)
-        await self.until(lambda: all((each.verdict() or Verdict()).safe == self.step for each in files))
+        await self.until(lambda: all((each.verdict() or RoundVerdict()).next > self.step for each in files))
+        await self.train((files[0].verdict() or RoundVerdict()).next - self.step)
+        await self.until(lambda: all((each.verdict() or RoundVerdict()).safe == self.step for each in files))
         await self.shows(self.step, self.step if protected else 0)
 
     def held(self) -> list[set[int]]:
         return [
-            {h.step for h in holdings(agent.context.shm, agent.context.training_ranks, verify=True) if h.valid} for agent in self.agents
+            {h.step for h in list_snapshots(agent.context.shm, agent.context.training_ranks, verify=True) if h.valid}
+            for agent in self.agents
         ]
 
     def warnings(self) -> list[str]:
@@ -107,7 +108,7 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
             await job.train(20)
             await job.shows(safe + 1, safe)
             assert job.held() == [{safe, safe + 1}] * 3
-            assert all(safe in {held.step for held in held_parity(agent.context.shm)} for agent in job.agents)
+            assert all(safe in {held.step for held in list_held_parity(agent.context.shm)} for agent in job.agents)
         await job.shows(safe + 1, safe + 1)
         await job.train_until_safe()
 
@@ -116,10 +117,10 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
         await job.until(
             lambda: all(a.snapshots.redundancy.rounds and a.snapshots.redundancy.safe_steps().on_peers == job.step for a in job.agents)
         )
-        with contextlib.closing(await asyncio.to_thread(Channel.open, job.agents[1].parts.port.address)) as channel:
-            channel.send(Call(0, 10**6, Verdict(99, 99, 100)))
+        with contextlib.closing(await asyncio.to_thread(PeerChannel.open, job.agents[1].parts.port.address)) as channel:
+            channel.send(RoundRequest(0, 10**6, RoundVerdict(99, 99, 100)))
             with pytest.raises(StateError, match="generation 0 is out of date"):
-                await asyncio.to_thread(channel.receive, Answer)
+                await asyncio.to_thread(channel.receive, RoundResponse)
         await job.train_until_safe()
         assert job.warnings() == []
 
@@ -148,7 +149,7 @@ def test_without_room_for_parity_steps_become_safe_without_it_and_the_user_hears
         (warning,) = job.warnings()
         assert "losing a node may cost all steps since the last checkpoint" in warning
         assert "a node lacks 4 MiB of memory for it. Enlarge shared memory" in warning
-        assert [held_parity(agent.context.shm) for agent in job.agents] == [(), ()]
+        assert [list_held_parity(agent.context.shm) for agent in job.agents] == [(), ()]
 
     run(tmp_path, [LARGE, LARGE], test)
 
@@ -165,7 +166,7 @@ def test_a_damaged_snapshot_does_not_hide_a_later_loss_of_parity(tmp_path: Path,
         with verifier._protecting:
             await job.train()
             await job.shows(job.step, job.step - 1)
-            flip_in_slot(job.agents[0].context.shm, 0, job.step, Part.OWN, 0)
+            flip_in_slot(job.agents[0].context.shm, 0, job.step, SectionKind.OWN, 0)
         await job.until(job.warnings)
         await job.train_until_safe()
 

@@ -14,16 +14,16 @@ import pytest
 
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.slots import Part, open_slot, slot_path
+from keepstep.snapshot.formats.slots import SectionKind, open_slot, slot_path
 from keepstep.snapshot.writing.handshake import AGENT_GREETING, NONCE, PROOF
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.workers.replication.ports import listening
 from workers.replication import peer_server as ports
-from workers.replication.channel import Channel
-from workers.replication.sources import Address, MemorySource, PeerSource, Read, Source, size_of
+from workers.replication.channel import PeerChannel
+from workers.replication.sources import MemorySource, PeerSource, ReadRange, SectionAddress, SnapshotSource, section_size
 
-OWN = Address(step=7, world_size=2, rank=1, part=Part.OWN)
+OWN = SectionAddress(step=7, world_size=2, rank=1, part=SectionKind.OWN)
 
 
 @pytest.fixture
@@ -34,17 +34,17 @@ def shm(tmp_path: Path) -> Path:
 
 
 @pytest.fixture(params=["memory", "peer"])
-def source(request: pytest.FixtureRequest, shm: Path) -> Iterator[Source]:
+def source(request: pytest.FixtureRequest, shm: Path) -> Iterator[SnapshotSource]:
     with listening(shm) as port:
         yield MemorySource(shm) if request.param == "memory" else PeerSource(port.address)
 
 
-@pytest.mark.parametrize("part", Part)
-def test_any_range_of_a_part_can_be_read_in_pieces(source: Source, shm: Path, part: Part) -> None:
+@pytest.mark.parametrize("part", SectionKind)
+def test_any_range_of_a_part_can_be_read_in_pieces(source: SnapshotSource, shm: Path, part: SectionKind) -> None:
     address = replace(OWN, part=part)
     with open_slot(shm, 1, 7) as slot:
         whole = bytes(slot.part(part).image) + bytes(slot.part(part).text)
-    assert size_of(source.header(address), part) == len(whole)
+    assert section_size(source.header(address), part) == len(whole)
     for start, end in [(0, len(whole)), (5, BLOCK + 9), (len(whole) - 1000, len(whole)), (3, 3)]:
         data = memoryview(bytearray(end - start))
         with source.read(address, start, end - start) as fill:
@@ -53,7 +53,7 @@ def test_any_range_of_a_part_can_be_read_in_pieces(source: Source, shm: Path, pa
         assert data == whole[start:end]
 
 
-def test_a_source_says_what_it_lacks(source: Source) -> None:
+def test_a_source_says_what_it_lacks(source: SnapshotSource) -> None:
     for other in (replace(OWN, step=8), replace(OWN, rank=0), replace(OWN, world_size=3)):
         with pytest.raises(StateError, match="lacks the own part"):
             source.header(other)
@@ -62,7 +62,7 @@ def test_a_source_says_what_it_lacks(source: Source) -> None:
             pass
 
 
-def test_a_truncated_file_is_damaged_and_not_unreachable(source: Source, shm: Path) -> None:
+def test_a_truncated_file_is_damaged_and_not_unreachable(source: SnapshotSource, shm: Path) -> None:
     os.truncate(slot_path(shm, 1, 0), 2 * BLOCK)
     with pytest.raises(StateError, match="was truncated"), source.read(OWN, 0, 2 * BLOCK) as fill:
         fill(memoryview(bytearray(2 * BLOCK)))
@@ -72,11 +72,11 @@ def test_both_ends_must_know_the_token(shm: Path) -> None:
     with listening(shm) as port:
         with pytest.raises(ConnectionError, match="does not belong to this job"):
             PeerSource(replace(port.address, token="0" * 32)).header(OWN)
-        with contextlib.closing(Channel(socket.create_connection((port.address.host, port.address.port)))) as stranger:
+        with contextlib.closing(PeerChannel(socket.create_connection((port.address.host, port.address.port)))) as stranger:
             stranger.send_bytes(AGENT_GREETING + bytes(NONCE))
             stranger.send_bytes(stranger.receive_bytes(NONCE + PROOF)[NONCE:])  # the listener's own proof
             with contextlib.suppress(ConnectionError):
-                stranger.send(Read(OWN, 0, 10))
+                stranger.send(ReadRange(OWN, 0, 10))
             with pytest.raises(ConnectionError):
                 stranger.receive_bytes(1)
 

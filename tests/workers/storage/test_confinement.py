@@ -13,13 +13,13 @@ import pytest
 
 from tests.users import NOBODY, needs_root
 from tests.workers.make import spec
-from workers.files.outputs import BadOutput, list_outputs
+from workers.files.outputs import BadOutputError, list_outputs
 from workers.logs.parts import PART_BYTES, LogParts
-from workers.logs.retention import remove_old
+from workers.logs.retention import remove_old_logs
 from workers.storage.folders import LocalFolder, Untrusted
-from workers.system.descriptors import FOLDER_HANDLE, closing, walk_bottom_up
+from workers.system.descriptors import FOLDER_HANDLE, closing_fd, walk_bottom_up
 from workers.system.file_rights import FileUser, file_rights_of
-from workers.system.unix_users import hand_over
+from workers.system.unix_users import hand_over_folder
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def test_a_mount_is_neither_read_nor_written_nor_emptied(home: Path, outside: Pa
         LocalFolder(mounted).open("data")
     with pytest.raises(Untrusted, match="mount"):
         LocalFolder(mounted).write("data", [b"changed"])
-    with pytest.raises(BadOutput, match="mount point"):
+    with pytest.raises(BadOutputError, match="mount point"):
         list_outputs(spec(outputs={"model": "out"}), home)
     (home / "own").touch()
     LocalFolder(home).remove_all()
@@ -62,7 +62,7 @@ def test_a_new_user_gets_nothing_from_outside(home: Path, outside: Path, mounted
     os.link(outside / "linked", home / "hard")
     (home / "soft").symlink_to(outside / "data")
     (home / "work/own").touch()
-    hand_over(home, pwd.getpwuid(NOBODY))
+    hand_over_folder(home, pwd.getpwuid(NOBODY))
     assert {path.stat().st_uid for path in (outside, *outside.iterdir())} == {0}
     assert {path.lstat().st_uid for path in (home, home / "soft", home / "work", home / "work/own")} == {NOBODY}
 
@@ -85,13 +85,13 @@ def test_logs_are_not_written_or_removed_through_links(home: Path, outside: Path
     for log in ("logs/rank-0.log", "logs/a1/g0/rank-0.log"):
         with pytest.raises(Untrusted):
             LogParts(home / log).write(b"line", 0, 0)
-    remove_old(home, [0], 1)
+    remove_old_logs(home, [0], 1)
     assert (outside / "rank-0.log").stat().st_size == 8 * PART_BYTES
 
 
 def test_a_walk_ends_if_its_folder_is_moved_out(home: Path, outside: Path) -> None:
     (home / "work/out/file").touch()
-    with closing(os.open(home, FOLDER_HANDLE)) as top:
+    with closing_fd(os.open(home, FOLDER_HANDLE)) as top:
         entries = walk_bottom_up(top)
         assert next(entries)[1] == "file"
         (home / "work/out").rename(outside / "out")

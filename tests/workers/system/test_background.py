@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from workers.system.background import Calls, in_thread
+from workers.system.background import BoundedExecutor, run_in_thread
 
 
 @pytest.fixture
@@ -20,7 +20,7 @@ def answer() -> Iterator[threading.Event]:
 
 
 def test_a_call_that_hangs_keeps_its_place_until_it_returns(answer: threading.Event) -> None:
-    calls = Calls(1)
+    calls = BoundedExecutor(1)
     with pytest.raises(TimeoutError, match=r"^no answer within 0\.01 s$"):
         calls.wait(answer.wait, limit_s=0.01)
     with pytest.raises(TimeoutError, match="calls of this kind are already running"):
@@ -30,7 +30,7 @@ def test_a_call_that_hangs_keeps_its_place_until_it_returns(answer: threading.Ev
 
 
 def test_a_place_is_free_as_soon_as_a_call_has_returned() -> None:
-    calls = Calls(1)
+    calls = BoundedExecutor(1)
     assert [calls.wait(int, str(i)) for i in range(200)] == list(range(200))
     with pytest.raises(ValueError, match="invalid literal"):
         calls.wait(int, "x")
@@ -41,7 +41,7 @@ def test_without_a_thread_no_place_is_lost(monkeypatch: pytest.MonkeyPatch) -> N
     def refuse(_: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    calls = Calls(1)
+    calls = BoundedExecutor(1)
     with monkeypatch.context() as patched:
         patched.setattr(threading.Thread, "start", refuse)
         with pytest.raises(RuntimeError):
@@ -55,7 +55,7 @@ def test_calls_that_the_loop_gave_up_are_known_until_they_return(answer: threadi
         raise OSError("too late")
 
     async def give_up() -> None:
-        calls = Calls()
+        calls = BoundedExecutor()
         with pytest.raises(TimeoutError):
             await calls.make(fail, limit_s=0.01)
         assert calls.hang
@@ -73,7 +73,7 @@ def test_calls_that_the_loop_gave_up_are_known_until_they_return(answer: threadi
 def test_a_loop_ends_while_a_call_hangs(answer: threading.Event, caplog: pytest.LogCaptureFixture) -> None:
     before = set(threading.enumerate())
     with pytest.raises(TimeoutError):
-        asyncio.run(in_thread(answer.wait, limit_s=0.01))
+        asyncio.run(run_in_thread(answer.wait, limit_s=0.01))
     (hangs,) = set(threading.enumerate()) - before
     answer.set()
     hangs.join(60)

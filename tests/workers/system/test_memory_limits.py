@@ -18,7 +18,7 @@ def test_it_goes_beside_the_service(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     (service := tmp_path / "worker.service").mkdir()
     (service / "cgroup.subtree_control").write_text("")
     (tmp_path / "cgroup.subtree_control").write_text(controllers)
-    monkeypatch.setattr(memory_limits, "memory_groups", lambda _: [service, tmp_path])
+    monkeypatch.setattr(memory_limits, "find_memory_cgroups", lambda _: [service, tmp_path])
     job = tmp_path / "keepstep-mark"
     for cgroup in (job, tmp_path / "keepstep-warm.5000"):
         cgroup.mkdir()
@@ -26,7 +26,7 @@ def test_it_goes_beside_the_service(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         (cgroup / "cgroup.procs").touch()
     if usable:
         memory_limits.limit_job("mark", 1024, 5000)
-        assert ((job / "memory.max").read_text(), memory_limits.problem()) == ("1024", None)
+        assert ((job / "memory.max").read_text(), memory_limits.find_cgroup_problem()) == ("1024", None)
     else:
         with pytest.raises(OSError, match="no cgroup with the memory controller"):
             memory_limits.limit_job("mark", 1024, 5000)
@@ -34,9 +34,9 @@ def test_it_goes_beside_the_service(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 @needs_root
 def test_the_warm_launchers_of_an_idle_user_end() -> None:
-    if problem := memory_limits.problem():
+    if problem := memory_limits.find_cgroup_problem():
         pytest.skip(problem)
-    cgroup = memory_limits.parent() / f"{memory_limits.WARM_PREFIX}{2**30 + os.getpid()}"
+    cgroup = memory_limits.find_parent_cgroup() / f"{memory_limits.WARM_PREFIX}{2**30 + os.getpid()}"
     cgroup.mkdir()
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as launcher:
         memory_limits.CgroupHandle(cgroup).add(launcher.pid)

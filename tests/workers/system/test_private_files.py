@@ -13,12 +13,12 @@ from tests.users import AS_NOBODY, NOBODY, needs_root, open_to_nobody
 from workers.system.private_files import (
     OTHERS,
     STRANGERS,
-    is_open,
+    find_unsafe_parent,
+    is_accessible,
     make_private,
     make_storage_folder,
-    private_file,
+    private_opener,
     remove_own,
-    unsafe_above,
 )
 
 
@@ -30,7 +30,7 @@ def test_a_folder_is_open_when_the_kernel_says_so(open_place: Path, above: int, 
     folder.mkdir(parents=True)
     folder.chmod(mode)
     folder.parent.chmod(above)
-    assert is_open(folder, STRANGERS) == (open_to_nobody([folder]) == [folder])
+    assert is_accessible(folder, STRANGERS) == (open_to_nobody([folder]) == [folder])
 
 
 @needs_root
@@ -39,7 +39,7 @@ def test_a_folder_can_be_replaced_when_the_kernel_says_so(open_place: Path, abov
     folder = open_place / "above" / "folder"
     folder.mkdir(parents=True, mode=0o700)
     folder.parent.chmod(above)
-    assert unsafe_above(folder) == (folder.parent if unsafe else None)
+    assert find_unsafe_parent(folder) == (folder.parent if unsafe else None)
     moved = subprocess.run(["mv", folder, folder.with_name("moved")], capture_output=True, check=False, cwd="/", **AS_NOBODY)
     assert (moved.returncode == 0) is unsafe
 
@@ -48,7 +48,7 @@ def test_a_folder_can_be_replaced_when_the_kernel_says_so(open_place: Path, abov
 def test_the_group_counts_among_others_and_not_among_strangers(open_place: Path, mode: int, to: int, expected: bool) -> None:
     (open_place / "folder").mkdir()
     (open_place / "folder").chmod(mode)
-    assert is_open(open_place / "folder", to) is expected
+    assert is_accessible(open_place / "folder", to) is expected
 
 
 def modes(*paths: Path) -> list[int]:
@@ -90,7 +90,7 @@ def test_an_open_folder_of_ours_is_closed(open_place: Path) -> None:
 
 
 def test_a_private_file(open_place: Path) -> None:
-    with open(open_place / "log", "a", opener=private_file) as file:
+    with open(open_place / "log", "a", opener=private_opener) as file:
         file.write("x")
     assert modes(open_place / "log") == [0o600]
 

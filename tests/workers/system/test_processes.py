@@ -19,11 +19,20 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.system.process_tree import os_state
+from keepstep.system.process_tree import read_process_state
 from tests.users import AS_NOBODY, NOBODY, needs_root
 from workers.system import processes
-from workers.system.processes import MARK, end_group, group_processes, leftover_groups, make_folders, node_mark, remove_folders, sweep
-from workers.system.unix_users import of_other_users
+from workers.system.processes import (
+    MARK,
+    clean_up_group,
+    end_group,
+    leftover_groups,
+    list_group_processes,
+    make_folders,
+    node_mark,
+    remove_folders,
+)
+from workers.system.unix_users import list_user_folders
 
 Start = Callable[[str | None], int]
 LONG = "600"
@@ -61,7 +70,7 @@ def start() -> Iterator[Start]:
 
 def asleep(pid: int) -> int:
     """Waits until the process has become its ``sleep``: in the middle of an exec it shows no environment."""
-    while not (Path(f"/proc/{pid}/cmdline").read_bytes().startswith(b"sleep\0") and os_state(pid) == "S"):
+    while not (Path(f"/proc/{pid}/cmdline").read_bytes().startswith(b"sleep\0") and read_process_state(pid) == "S"):
         time.sleep(0.001)
     return pid
 
@@ -73,24 +82,24 @@ def reap(*pids: int) -> dict[int, int]:
 
 def test_by_group_and_by_node(job: str, start: Start) -> None:
     first, second = start(f"{job}.1.0"), start(f"{job}.1.1")
-    assert sorted(group_processes(f"{job}.1")) == sorted([first, second])
-    assert group_processes(f"{job}.1.1") == [second]
+    assert sorted(list_group_processes(f"{job}.1")) == sorted([first, second])
+    assert list_group_processes(f"{job}.1.1") == [second]
 
 
 def test_a_prefix_of_the_name_is_another_group(job: str, start: Start) -> None:
     tenth, first = start(f"{job}.10.0"), start(f"{job}.1.0")
     eleventh_node = start(f"{job}.1.10")
-    assert sorted(group_processes(f"{job}.1")) == sorted([first, eleventh_node])
-    assert group_processes(f"{job}.10") == [tenth]
-    assert group_processes(f"{job}.1.1") == []
-    assert group_processes(job[:-1]) == []
+    assert sorted(list_group_processes(f"{job}.1")) == sorted([first, eleventh_node])
+    assert list_group_processes(f"{job}.10") == [tenth]
+    assert list_group_processes(f"{job}.1.1") == []
+    assert list_group_processes(job[:-1]) == []
 
 
 def test_strangers_are_not_touched(job: str, start: Start) -> None:
     stranger, other, ours = start(None), start(f"{job}.2.0"), start(f"{job}.1.0")
     assert end_group(f"{job}.1") == []
     assert reap(ours) == {ours: signal.SIGKILL}
-    assert [os_state(stranger), os_state(other)] == ["S", "S"]
+    assert [read_process_state(stranger), read_process_state(other)] == ["S", "S"]
 
 
 def test_the_mark_must_be_the_variable(job: str) -> None:
@@ -101,22 +110,22 @@ def test_the_mark_must_be_the_variable(job: str) -> None:
     )
     try:
         asleep(process.pid)
-        assert group_processes(f"{job}.1") == []
+        assert list_group_processes(f"{job}.1") == []
     finally:
         process.kill()
         process.wait()
 
 
 def test_nothing_to_end(job: str) -> None:
-    assert (group_processes(f"{job}.1"), end_group(f"{job}.1")) == ([], [])
+    assert (list_group_processes(f"{job}.1"), end_group(f"{job}.1")) == ([], [])
 
 
 def test_a_process_that_ended_and_was_not_collected_does_not_count(job: str, start: Start) -> None:
     pid = start(f"{job}.1.0")
     os.kill(pid, signal.SIGKILL)
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-    assert os_state(pid) == "Z"
-    assert group_processes(f"{job}.1") == []
+    assert read_process_state(pid) == "Z"
+    assert list_group_processes(f"{job}.1") == []
 
 
 def daemon(mark: str) -> int:
@@ -131,9 +140,9 @@ def daemon(mark: str) -> int:
 def test_a_daemon_of_its_own_session_is_ended(job: str) -> None:
     pid = daemon(f"{job}.1.0")
     try:
-        assert group_processes(f"{job}.1.0") == [pid]
+        assert list_group_processes(f"{job}.1.0") == [pid]
         assert end_group(f"{job}.1.0") == []
-        assert os_state(pid) in (None, "Z")
+        assert read_process_state(pid) in (None, "Z")
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
@@ -143,7 +152,7 @@ def test_a_stopped_process_is_ended(job: str, start: Start) -> None:
     pid = start(f"{job}.1.0")
     os.kill(pid, signal.SIGSTOP)
     os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)
-    assert os_state(pid) == "T"
+    assert read_process_state(pid) == "T"
     assert end_group(f"{job}.1") == []
     assert reap(pid) == {pid: signal.SIGKILL}
 
@@ -158,8 +167,8 @@ def test_what_does_not_go_is_named(job: str, start: Start) -> None:
 
 
 def test_state_of_a_process_that_never_was() -> None:
-    assert os_state(2**22 + 1) is None
-    assert os_state(os.getpid()) == "R"
+    assert read_process_state(2**22 + 1) is None
+    assert read_process_state(os.getpid()) == "R"
 
 
 @pytest.fixture
@@ -233,11 +242,11 @@ def test_leftovers_of_an_owner_are_found_and_swept_and_those_of_others_stay(root
     found = leftover_groups("us")
     assert found == {f"{in_memory}.1", f"{in_files}.2", f"{in_processes}.1"}
     for key in found:
-        assert sweep(key) == []
+        assert clean_up_group(key) == []
     assert reap(ours) == {ours: signal.SIGKILL}
     assert leftover_groups("us") == set()
     assert leftover_groups("them") == {f"{strangers}.1", f"{strangers}.2"}
-    assert os_state(theirs) == "S"
+    assert read_process_state(theirs) == "S"
 
 
 @needs_root
@@ -247,12 +256,12 @@ def test_another_user_cannot_invent_leftovers(roots: tuple[Path, Path], job: str
     (theirs / mark).mkdir(parents=True)
     os.chown(theirs, NOBODY, NOBODY)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env={MARK: mark}, cwd="/", **AS_NOBODY) as forger:
-        while not group_processes(job):
+        while not list_group_processes(job):
             time.sleep(0.001)
         assert leftover_groups(job) == set()
         processes.record_group(mark)
         assert leftover_groups(job) == {f"{job}.7"}
-        sweep(f"{job}.7")
+        clean_up_group(f"{job}.7")
         assert forger.wait() == -signal.SIGKILL
     assert leftover_groups(job) == set()
 
@@ -302,7 +311,7 @@ def test_sweep_ends_and_removes(roots: tuple[Path, Path], job: str, start: Start
     pid = start(f"{job}.1.0")
     for root in roots:
         (root / f"{job}.1.0").mkdir(parents=True)
-    assert sweep(f"{job}.1") == []
+    assert clean_up_group(f"{job}.1") == []
     assert reap(pid) == {pid: signal.SIGKILL}
     assert [list(root.iterdir()) for root in roots] == [[], []]
 
@@ -347,7 +356,7 @@ def test_no_name_in_a_users_folder_makes_a_sweep_fail(roots: tuple[Path, Path], 
     theirs = Path(f"{roots[0]}.{NOBODY}")
     (theirs / os.fsdecode(job.encode() + b".1.\xff")).mkdir(parents=True)
     os.chown(theirs, NOBODY, NOBODY)
-    assert sweep(f"{job}.1") == []
+    assert clean_up_group(f"{job}.1") == []
 
 
 @needs_root
@@ -355,7 +364,7 @@ def test_a_user_cannot_multiply_the_folders_that_root_cleans(tmp_path: Path) -> 
     for name in (f"shm.{NOBODY}", f"shm.1.{NOBODY}"):
         (tmp_path / name).mkdir()
         os.chown(tmp_path / name, NOBODY, NOBODY)
-    assert of_other_users(tmp_path / "shm") == {tmp_path / f"shm.{NOBODY}": NOBODY}
+    assert list_user_folders(tmp_path / "shm") == {tmp_path / f"shm.{NOBODY}": NOBODY}
 
 
 @pytest.mark.slow
@@ -366,7 +375,7 @@ def test_a_process_cannot_choose_the_memory_that_a_search_takes(job: str) -> Non
             pytest.skip("this kernel lets no process move its environment")
         tracemalloc.start()
         try:
-            group_processes(job)
+            list_group_processes(job)
             _, peak = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()

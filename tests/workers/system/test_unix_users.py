@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from tests.users import NOBODY, needs_root
-from workers.system.unix_users import CannotSwitch, device_groups, make_account, remove_as
+from workers.system.unix_users import UserSwitchError, device_groups, make_account, remove_as_user
 
 SWITCHES = """
 import json, os, pwd, fsspec.config
 from workers.launchers.rank_environment import node_environment
-from workers.system.unix_users import switch_to
-switch_to(pwd.struct_passwd(("daemon", "x", 1, 1, "", "/home/of-the-job", "")))
+from workers.system.unix_users import switch_user
+switch_user(pwd.struct_passwd(("daemon", "x", 1, 1, "", "/home/of-the-job", "")))
 env = node_environment(os.environ)
 left = [name for name, value in os.environ.items() if "of-root" in value]
 print(json.dumps([os.getresuid(), os.path.expanduser("~"), env["HOME"], env["NCCL_DEBUG"], left, fsspec.config.conf]))
@@ -35,8 +35,8 @@ def test_it_has_no_login_of_root_and_reads_nothing_from_the_jobs_home() -> None:
 
 def switch_and_run(code: str) -> list[str]:
     """Return a command that runs ``code`` in the place of an agent."""
-    imports = "import pwd, subprocess; from workers.system.unix_users import switch_to"
-    return [sys.executable, "-c", f"{imports}; switch_to(pwd.getpwnam('daemon')); {code}"]
+    imports = "import pwd, subprocess; from workers.system.unix_users import switch_user"
+    return [sys.executable, "-c", f"{imports}; switch_user(pwd.getpwnam('daemon')); {code}"]
 
 
 @needs_root
@@ -76,7 +76,7 @@ def test_it_refuses_a_user_who_can_read_the_file_with_the_token(mode: int, refus
 
 
 def test_a_uid_that_the_machine_has_given_away_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(CannotSwitch, match=r"id 1 belongs to the user .*project_uids"):
+    with pytest.raises(UserSwitchError, match=r"id 1 belongs to the user .*project_uids"):
         make_account("keepstep-1", 1, tmp_path)
 
 
@@ -97,7 +97,7 @@ def test_a_user_cannot_take_over_the_removal_of_its_files(open_place: Path, monk
     program.write_text(f"#!/bin/sh\nPATH={os.defpath}\necho $(id -g) $(cut -d ' ' -f 6 /proc/self/stat) > {open_place}/ids\n")
     program.chmod(0o755)
     monkeypatch.setattr(os, "defpath", str(open_place))
-    remove_as(NOBODY, [open_place])
+    remove_as_user(NOBODY, [open_place])
     group, session = map(int, (open_place / "ids").read_text().split())
     assert group not in {account.pw_gid for account in pwd.getpwall()}
     assert session != os.getsid(0)

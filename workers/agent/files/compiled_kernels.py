@@ -15,15 +15,15 @@ from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
 from workers.evidence.out_of_memory import is_exiting
 from workers.files import kernel_cache
-from workers.files.tree import Changed, locate, stamp
+from workers.files.tree import Changed, file_stamp, locate_file
 from workers.storage.folders import LocalFolder
-from workers.system.background import in_thread
-from workers.system.processes import group_processes, inodes_being_written
+from workers.system.background import run_in_thread
+from workers.system.processes import inodes_being_written, list_group_processes
 
 SCAN_S = 5.0
 REST_FACTOR = 20  # a large or ever growing cache gets at most this fraction of the time
 FETCH_S = 20.0  # then the ranks start without the kernels
-Stamps = dict[str, tuple[int, int, int]]
+FileStamps = dict[str, tuple[int, int, int]]
 
 
 class CompiledKernels:
@@ -31,9 +31,9 @@ class CompiledKernels:
         self._context = context
         self._ranks = ranks
         self._closed = False
-        self._seen: Stamps = {}  # at the last scan
-        self._whole: Stamps = {}  # files whose writer has certainly finished
-        self._stored: tuple[int, Stamps] | None = None  # position and content of the last archive
+        self._seen: FileStamps = {}  # at the last scan
+        self._whole: FileStamps = {}  # files whose writer has certainly finished
+        self._stored: tuple[int, FileStamps] | None = None  # position and content of the last archive
         self._prepared = -1  # generation
 
     async def prepare(self, generation: int) -> None:
@@ -42,7 +42,7 @@ class CompiledKernels:
             self._prepared = generation
             if generation > 0 or self._context.spec.attempt > 1:
                 with contextlib.suppress(Exception):  # storage libraries raise many types, and checkpoints report an outage
-                    await in_thread(self._prepare, limit_s=FETCH_S)
+                    await run_in_thread(self._prepare, limit_s=FETCH_S)
 
     async def keep(self) -> None:
         """Copy the cache to storage whenever it has changed and come to rest."""
@@ -52,7 +52,7 @@ class CompiledKernels:
             began = time.monotonic()
             try:
                 if self._all_run():
-                    await in_thread(self._store)
+                    await run_in_thread(self._store)
             except (Changed, InterruptedError):
                 pass
             except Exception as error:
@@ -72,34 +72,34 @@ class CompiledKernels:
 
     def _prepare(self) -> None:
         tmp, url = self._context.tmp, self._context.spec.storage_url
-        found, self._seen = kernel_cache.scan(tmp), {}
+        found, self._seen = kernel_cache.scan_kernel_cache(tmp), {}
         for path, info in found.items():  # PyTorch would load what a killed compiler has left, and fail at every start
-            if path.endswith(kernel_cache.NATIVE) and self._whole.get(path) != stamp(info):
-                folder, name = locate(LocalFolder(tmp, tmp), path)
+            if path.endswith(kernel_cache.NATIVE) and self._whole.get(path) != file_stamp(info):
+                folder, name = locate_file(LocalFolder(tmp, tmp), path)
                 folder.remove(name)
-        if not found and not self._ranks.reports() and (archive := kernel_cache.find(url, self._position)):
+        if not found and not self._ranks.reports() and (archive := kernel_cache.find_kernel_archive(url, self._position)):
             try:
-                kernel_cache.fetch(tmp, url, archive)
+                kernel_cache.fetch_kernels(tmp, url, archive)
             except Exception as error:
                 self._say("a node cannot get the job's compiled kernels from storage, so it compiles them again", error)
             else:
-                self._whole = {path: stamp(info) for path, info in kernel_cache.scan(tmp).items()}
+                self._whole = {path: file_stamp(info) for path, info in kernel_cache.scan_kernel_cache(tmp).items()}
 
     def _store(self) -> None:
         ranks, generation = self._ranks, self._ranks.generation
-        found = kernel_cache.scan(self._context.tmp)
-        before, self._seen = self._seen, {path: stamp(info) for path, info in found.items()}
+        found = kernel_cache.scan_kernel_cache(self._context.tmp)
+        before, self._seen = self._seen, {path: file_stamp(info) for path, info in found.items()}
         resting = {path: now for path, now in self._seen.items() if before.get(path) == now}
         if resting.items() - self._whole.items():
-            writing = inodes_being_written(group_processes(self._context.spec.job_id))
+            writing = inodes_being_written(list_group_processes(self._context.spec.job_id))
             if not self._all_run() or ranks.generation != generation:  # a killed writer has closed its file too
                 return
             if any(map(is_exiting, ranks.pids().values())):  # its launcher has not reported that yet
                 return
             self._whole |= {path: now for path, now in resting.items() if found[path].st_ino not in writing}
-        wanted = {path: now for path, now in self._seen.items() if kernel_cache.travels(path)}
+        wanted = {path: now for path, now in self._seen.items() if kernel_cache.is_portable(path)}
         if wanted and wanted.items() <= self._whole.items() and (self._position, wanted) != self._stored:
-            kernel_cache.store(
+            kernel_cache.store_kernels(
                 self._context.tmp, {path: found[path] for path in wanted}, self._context.spec.storage_url, self._position, self._tick
             )
             self._stored = self._position, wanted

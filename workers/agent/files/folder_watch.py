@@ -20,7 +20,7 @@ from workers.storage.folders import local_path
 from workers.system.held_folders import HeldFolders
 from workers.system.private_files import make_private
 from workers.system.processes import LINKS, USERS_TMP, make_folders, temporary_folder
-from workers.system.unix_users import own
+from workers.system.unix_users import user_folder
 
 CLEANED = (
     "Something removed files of this job from {folder} on node {node}, and perhaps on others. {effect}. "
@@ -53,7 +53,7 @@ class FolderWatch:
 
     def hold(self) -> None:
         shm, tmp = self._context.shm, self._context.tmp
-        self._held.hold(shm, shm.parent, tmp, self._tmp_root, own(USERS_TMP), own(LINKS))
+        self._held.hold(shm, shm.parent, tmp, self._tmp_root, user_folder(USERS_TMP), user_folder(LINKS))
 
     def close(self) -> None:
         self._held.release()
@@ -65,7 +65,7 @@ class FolderWatch:
         if not self._context.storage.is_local:
             make_private(self._context.home.parent)
         if any(local_path(given.url) is None for given in self._context.spec.inputs):
-            make_private(own(LINKS))
+            make_private(user_folder(LINKS))
 
     async def guard_roots(self) -> None:
         """End the ranks before they use files of another user. The next start of the launcher then fails, and names the folder."""

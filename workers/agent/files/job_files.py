@@ -23,15 +23,15 @@ from workers.agent.ranks.processes import RankProcesses
 from workers.contract.agent_messages import OutputsResult
 from workers.contract.messages import FailureClass
 from workers.contract.orders import PrepareFiles
-from workers.files.mirror import Mirror
-from workers.files.outputs import BadOutput, list_outputs, store_outputs
-from workers.files.script_files import SCRIPT_TOPS, show_names
-from workers.files.tree import Changed, Tick
+from workers.files.mirror import FileMirror
+from workers.files.outputs import BadOutputError, list_outputs, store_outputs
+from workers.files.script_files import SCRIPT_TOPS, format_file_names
+from workers.files.tree import Changed, TickCallback
 from workers.policy.membership.lost_nodes import FILES_LOST
 from workers.storage.folders import StorageFull
 from workers.storage.owner import NotMounted
 from workers.system.background import start_thread
-from workers.system.processes import group_processes, inodes_being_written
+from workers.system.processes import inodes_being_written, list_group_processes
 
 LOGS_S, FILES_S = 2.0, 5.0  # between copies while ranks run
 WATCH_S = 0.5  # between looks at the script's own checkpoints, and at the files that a restart may overwrite
@@ -43,7 +43,7 @@ PATIENT_STALL_S = 120.0  # the same when no rank waits
 STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)  # between attempts to store files. If outputs still fail, the ranks have to run again
 
 
-class JobFiles:
+class JobFileManager:
     """Prepares the job's files for each generation, and copies them to storage."""
 
     def __init__(
@@ -56,7 +56,7 @@ class JobFiles:
         self._ranks = ranks
         self._loop = asyncio.get_running_loop()
         self._logs, self._home = ranks.remote_logs, context.home
-        self._mirror = Mirror(context.home, context.spec.storage_url, self._say) if self._logs else None
+        self._mirror = FileMirror(context.home, context.spec.storage_url, self._say) if self._logs else None
         self._tasks: dict[tuple[str, int], asyncio.Task[Any]] = {}  # by kind and generation
         self._attempt, self._progress_at = context.spec.attempt, 0.0
 
@@ -152,7 +152,7 @@ class JobFiles:
             if self._mirror is not None and len(spec.nodes) > 1:  # the other nodes need what was put back
                 await self._watched(partial(self._mirror.push, (self._attempt, restart.order.generation)), PATIENT_STALL_S)
         except Exception as error:
-            self._say(f"the ranks wait, because KeepStep cannot prepare the checkpoint of restart.resume.when: {_outlined(error)}")
+            self._say(f"the ranks wait, because KeepStep cannot prepare the checkpoint of restart.resume.when: {_summarize_error(error)}")
             return False
         return True
 
@@ -163,7 +163,7 @@ class JobFiles:
         if restart.guard.has_copies:
             self._once("guard", generation, partial(self._keep_looking, restart.guard.keep_overwritten))
 
-    async def _keep_looking(self, work: Callable[[Tick], object]) -> None:
+    async def _keep_looking(self, work: Callable[[TickCallback], object]) -> None:
         took_s = 0.0
         while True:
             await asyncio.sleep(max(WATCH_S, took_s / WATCH_SHARE))
@@ -171,20 +171,22 @@ class JobFiles:
             await self._try_keeping(work, None)
             took_s = time.monotonic() - started
 
-    async def _try_keeping(self, work: Callable[[Tick], object], stall_s: float | None) -> None:
+    async def _try_keeping(self, work: Callable[[TickCallback], object], stall_s: float | None) -> None:
         try:
             await self._watched(work, stall_s)
         except NotMounted:  # so the script cannot overwrite anything either
             pass
         except Exception as error:
-            self._say(f"KeepStep cannot keep copies of the script's files, so they are lost if it overwrites them: {_outlined(error)}")
+            self._say(
+                f"KeepStep cannot keep copies of the script's files, so they are lost if it overwrites them: {_summarize_error(error)}"
+            )
 
     async def share(self, generation: int) -> OutputsResult:
         """Copy the files of ranks that have succeeded to storage, where the node that stores the outputs finds them."""
         if (mirror := self._mirror) is None:
             return OutputsResult(generation)
 
-        def work(tick: Tick) -> None:
+        def work(tick: TickCallback) -> None:
             unfinished = mirror.push((self._attempt, generation), tick)
             for path in (path for output in list_outputs(self._context.spec, self._home).values() for path, _ in output.files.values()):
                 if path in unfinished:
@@ -196,14 +198,14 @@ class JobFiles:
         """Store the job's outputs, after every node has done ``share``."""
         spec = self._context.spec
 
-        def work(tick: Tick) -> None:
+        def work(tick: TickCallback) -> None:
             if self._mirror is not None:
                 self._mirror.pull(tick, [f"work/{path}" for path in spec.outputs.values()])
                 if any(output.has_links or not output.files for output in list_outputs(spec, self._home).values()):
                     self._mirror.pull(tick, SCRIPT_TOPS)  # a link may lead to another node's files
             if left_out := store_outputs(spec, generation, self._home, tick):
                 why = "they are pipes, or links that are broken, circular, or lead out of the job's folders"
-                self._say(f"the outputs lack {show_names(left_out)}, because {why}. Let the script copy what you need")
+                self._say(f"the outputs lack {format_file_names(left_out)}, because {why}. Let the script copy what you need")
 
         return await self._result("store", generation, work)
 
@@ -219,22 +221,22 @@ class JobFiles:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._try("logs", self._upload_last_logs, limit_s), limit_s)
 
-    async def _result(self, kind: str, generation: int, work: Callable[[Tick], object]) -> OutputsResult:
+    async def _result(self, kind: str, generation: int, work: Callable[[TickCallback], object]) -> OutputsResult:
         async def attempts() -> OutputsResult:
             try:
                 await self._retried(work)
-            except BadOutput as error:
+            except BadOutputError as error:
                 return OutputsResult(generation, self._context.mask.text(str(error)), FailureClass.USER)
             except Exception as error:  # storage libraries raise many types
                 blame = FailureClass.DISK_FULL if isinstance(error, StorageFull) else FailureClass.INFRASTRUCTURE
-                return OutputsResult(generation, self._context.mask.text(_described(error)), blame)
+                return OutputsResult(generation, self._context.mask.text(_describe_error(error)), blame)
             return OutputsResult(generation)
 
         task = self._once(kind, generation, attempts)
         await asyncio.wait([task])  # it goes on if the coordinator dies
         return OutputsResult(generation, "the ranks were stopped") if task.cancelled() else task.result()
 
-    async def _retried(self, work: Callable[[Tick], object], *, outlasts_outage: bool = True) -> None:
+    async def _retried(self, work: Callable[[TickCallback], object], *, outlasts_outage: bool = True) -> None:
         """Try ``work`` again after each of STORE_PAUSES_S, then raise its error. ``outlasts_outage``: tries in an outage don't count."""
         pauses, probe = list(STORE_PAUSES_S), self._context.storage.writing
         while True:
@@ -243,12 +245,12 @@ class JobFiles:
             except Exception as error:
                 if outlasts_outage and not await probe.passes():
                     await probe.wait_until_passed()
-                elif isinstance(error, BadOutput) or not pauses:
+                elif isinstance(error, BadOutputError) or not pauses:
                     raise
                 else:
                     await asyncio.sleep(pauses.pop(0))
 
-    async def _pull(self, mirror: Mirror, generation: int) -> bool:
+    async def _pull(self, mirror: FileMirror, generation: int) -> bool:
         """A node that ran the last generation has its own files, so it may restart without storage. Any other one must wait."""
         has_run = bool(self._ranks.reports()) and self._ranks.generation == generation - 1
         try:
@@ -257,7 +259,7 @@ class JobFiles:
             await self._watched(partial(mirror.begin, (self._attempt, generation)), STALL_S if has_run else PATIENT_STALL_S)
         except Exception as error:
             then = "its ranks restart with the files that it has" if has_run else "its ranks wait for them"
-            self._say(f"a node cannot get the job's files from storage, so {then}: {_described(error)}")
+            self._say(f"a node cannot get the job's files from storage, so {then}: {_describe_error(error)}")
             return has_run
         return True
 
@@ -271,17 +273,17 @@ class JobFiles:
         if not all(await asyncio.gather(self._try("files", push, STALL_S), self._try("logs", self._upload_last_logs, STALL_S))):
             self._once("retry", self._ranks.generation, partial(self._retry_rest, push))
 
-    async def _retry_rest(self, push: Callable[[Tick], object]) -> None:
+    async def _retry_rest(self, push: Callable[[TickCallback], object]) -> None:
         """The script's files may be its only state. Logs are not worth keeping GPUs through a long outage."""
         logs = self._retried(self._upload_last_logs, outlasts_outage=False)
         await asyncio.gather(self._retried(push), logs, return_exceptions=True)  # the first error was reported
 
-    def _upload_last_logs(self, tick: Tick) -> None:
+    def _upload_last_logs(self, tick: TickCallback) -> None:
         assert self._logs is not None
         self._ranks.settle()
         self._logs.upload(tick)
 
-    def _push_closed_files(self, tick: Tick) -> None:
+    def _push_closed_files(self, tick: TickCallback) -> None:
         generation = self._ranks.generation
         if self._mirror is not None and self._ranks.reports() and ("stop", generation) not in self._tasks:
             self._mirror.push((self._attempt, generation), tick, partial(self._list_busy, generation))
@@ -289,24 +291,26 @@ class JobFiles:
     def _list_busy(self, generation: int) -> dict[int, Path] | None:
         """Return the inodes that are being written. A killed rank closes its files too, so return None unless all ranks are still there."""
         ranks = self._ranks
-        inodes = inodes_being_written(group_processes(self._context.spec.job_id))
+        inodes = inodes_being_written(list_group_processes(self._context.spec.job_id))
         needed = {r.pid for r in ranks.reports() if r.exit_code != 0 and not r.serves}
-        return inodes if ranks.generation == generation and needed <= set(group_processes(self._context.spec.job_id)) else None
+        return inodes if ranks.generation == generation and needed <= set(list_group_processes(self._context.spec.job_id)) else None
 
-    async def _repeat(self, pause_s: float, what: str, work: Callable[[Tick], object]) -> None:
+    async def _repeat(self, pause_s: float, what: str, work: Callable[[TickCallback], object]) -> None:
         while True:
             await asyncio.sleep(pause_s)
             await self._try(what, work, None)  # no limit, or threads would pile up behind one that hangs
 
-    async def _try(self, what: str, work: Callable[[Tick], object], stall_s: float | None) -> bool:
+    async def _try(self, what: str, work: Callable[[TickCallback], object], stall_s: float | None) -> bool:
         try:
             await self._watched(work, stall_s)
         except Exception as error:
-            self._say(f"a node cannot copy its newest {what} to storage. They are lost if the job leaves the node: {_described(error)}")
+            self._say(
+                f"a node cannot copy its newest {what} to storage. They are lost if the job leaves the node: {_describe_error(error)}"
+            )
             return False
         return True
 
-    async def _watched(self, work: Callable[[Tick], object], stall_s: float | None) -> None:
+    async def _watched(self, work: Callable[[TickCallback], object], stall_s: float | None) -> None:
         """Run ``work`` in a thread. Raises TimeoutError after ``stall_s`` in which no work made progress; one may wait for another."""
         abandoned, started = False, time.monotonic()
 
@@ -348,11 +352,11 @@ class JobFiles:
             self._loop.call_soon_threadsafe(self._context.notify_change)
 
 
-def _outlined(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     """Leave out temporary names, which would make each try a new event."""
-    return re.sub(r"[0-9a-f]{32}|(?<=/fd/)\d+", "*", _described(error))
+    return re.sub(r"[0-9a-f]{32}|(?<=/fd/)\d+", "*", _describe_error(error))
 
 
-def _described(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     """Leave out the address that S3 clients add: it differs for each object, and each new text would be a new event."""
     return f"{type(error).__name__}: " + str(error).partition(': "http')[0]

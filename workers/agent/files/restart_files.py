@@ -25,13 +25,13 @@ from workers.contract.orders import PrepareFiles
 from workers.files.checkpoint_rules import name_series
 from workers.files.checkpoint_watch import CheckpointWatch
 from workers.files.external_paths import find_named_places
-from workers.files.index import files_folder, newest, read_indexes
-from workers.files.mirror import Mirror, Writing
+from workers.files.index import files_folder, find_newest_versions, read_indexes
+from workers.files.mirror import FileMirror, OpenInodeLister
 from workers.files.open_files import OpenFileLists
-from workers.files.overwrites import OverwriteGuard, Say
-from workers.files.script_checkpoints import Choice, OwnCheckpoints
+from workers.files.overwrites import EventCallback, OverwriteGuard
+from workers.files.script_checkpoints import ResumeChoice, ScriptCheckpoints
 from workers.files.script_files import BACKUP, OUTSIDE, STARTED, ScriptFiles
-from workers.files.tree import Tick, is_below
+from workers.files.tree import TickCallback, is_below
 from workers.storage.folders import local_path
 
 RECOVERY_S = 5.0  # large copies leave the disk and the CPU to a recovery for at most this long
@@ -41,7 +41,9 @@ PARENT_CHECKPOINTS = 3  # a retry downloads this many, because the newest may be
 class RestartFiles:
     """All methods block, and raise the errors of disk and storage."""
 
-    def __init__(self, context: NodeContext, environment: JobEnvironment, ranks: RankProcesses, order: PrepareFiles, say: Say) -> None:
+    def __init__(
+        self, context: NodeContext, environment: JobEnvironment, ranks: RankProcesses, order: PrepareFiles, say: EventCallback
+    ) -> None:
         self._context = context
         self._environment = environment
         self._ranks = ranks
@@ -68,14 +70,14 @@ class RestartFiles:
     def _open_files(self) -> OpenFileLists:
         return OpenFileLists(self._spec.storage_url, self.order.generation)
 
-    def mark_start(self, tick: Tick) -> None:
+    def mark_start(self, tick: TickCallback) -> None:
         """Let later nodes know which files outside are older than the job."""
         if self._files.stat(STARTED) is None:
             self._files.write(STARTED, [], self._files.read_start_ns(), durable=False)
 
-    def choose_checkpoint(self, resume: ResumePolicy, find_parent_url: Callable[[], str | None], tick: Tick) -> None:
+    def choose_checkpoint(self, resume: ResumePolicy, find_parent_url: Callable[[], str | None], tick: TickCallback) -> None:
         """Set ``arguments``."""
-        own = OwnCheckpoints(self._files, resume.when, self._say)
+        own = ScriptCheckpoints(self._files, resume.when, self._say)
         if not own.record.has_started and (parent_url := find_parent_url()):
             self._inherit(own, parent_url, tick)
         choice = own.prepare(self.order.generation, self.order.rejected, tick)
@@ -90,36 +92,36 @@ class RestartFiles:
                 text += ". A training with snapshots gets its state from KeepStep, so don't load that checkpoint after `run.restore`"
         self._say(f"generation {self.order.generation} {text}", EventReason.RESTORING)
 
-    def skip_checkpoint(self, resume: ResumePolicy, tick: Tick) -> None:
+    def skip_checkpoint(self, resume: ResumePolicy, tick: TickCallback) -> None:
         """Only follow the saves, in case a later training has no snapshots."""
-        own = OwnCheckpoints(self._files, resume.when, self._say)
+        own = ScriptCheckpoints(self._files, resume.when, self._say)
         own.save(replace(own.record, has_started=True))  # or a later start of a retry would fetch its parent's older checkpoint
-        self._start_watch(own, Choice())
+        self._start_watch(own, ResumeChoice())
         text = "starts without restart.resume.args, because each of its trainings so far has had snapshots"
         self._say(f"generation {self.order.generation} {text}", EventReason.RESTORING)
 
-    def _start_watch(self, own: OwnCheckpoints, choice: Choice) -> None:
+    def _start_watch(self, own: ScriptCheckpoints, choice: ResumeChoice) -> None:
         sees_all = len(self._spec.nodes) == 1 or self.shares_checkpoints
         other_nodes = self._open_files if self.shares_checkpoints else None
         self.watch = CheckpointWatch(own, choice, self._spec.restart.keep_gb, sees_all, other_nodes)
 
-    def _inherit(self, own: OwnCheckpoints, parent_url: str, tick: Tick) -> None:
+    def _inherit(self, own: ScriptCheckpoints, parent_url: str, tick: TickCallback) -> None:
         with self._open_parent(parent_url, own.when, tick) as home:
-            parent = OwnCheckpoints(ScriptFiles(home, reaches_outside=not self._spec.in_container), own.when, self._say)
+            parent = ScriptCheckpoints(ScriptFiles(home, reaches_outside=not self._spec.in_container), own.when, self._say)
             if copied := own.inherit(parent, tick):
                 self._say(f"KeepStep copied {copied.path} from {parent_url.rpartition('/')[2]}", EventReason.RESTORING)
 
     @contextlib.contextmanager
-    def _open_parent(self, url: str, when: str, tick: Tick) -> Iterator[Path]:
+    def _open_parent(self, url: str, when: str, tick: TickCallback) -> Iterator[Path]:
         if home := local_path(url):
             yield home
             return
         with tempfile.TemporaryDirectory(dir=self._context.tmp) as folder:
-            mirror = Mirror(Path(folder), url, lambda text: self._say(text, EventReason.RECORD_INCOMPLETE))
+            mirror = FileMirror(Path(folder), url, lambda text: self._say(text, EventReason.RECORD_INCOMPLETE))
             mirror.pull(tick, [BACKUP, *_find_stored_matches(url, when)])
             yield Path(folder)
 
-    def hold(self, let_ranks_start: Callable[[], object], tick: Tick) -> None:
+    def hold(self, let_ranks_start: Callable[[], object], tick: TickCallback) -> None:
         """Copy the files that this generation may overwrite. Ranks that have a state from KeepStep need not wait for large ones."""
         deadline = time.monotonic() + RECOVERY_S
 
@@ -147,7 +149,7 @@ class RestartFiles:
         place = max((place for place in self.guard.places if is_below(name, place)), key=len, default="")
         return any(map(str.isdigit, name.removeprefix(place))) and self._files.stat(name) is None
 
-    def follow_saves(self, writing: Writing, tick: Tick) -> None:
+    def follow_saves(self, writing: OpenInodeLister, tick: TickCallback) -> None:
         assert self.watch is not None
         with self._watching:
             if self._has_stepped:
@@ -158,7 +160,7 @@ class RestartFiles:
     def _has_stepped(self) -> bool:
         return any((rank.first_step_at or rank.updates) and rank.generation == self.order.generation for rank in self._ranks.reports())
 
-    def publish_open_files(self, writing: Callable[[], Mapping[int, Path] | None], tick: Tick) -> None:
+    def publish_open_files(self, writing: Callable[[], Mapping[int, Path] | None], tick: TickCallback) -> None:
         """Tell the node that follows the saves what this one is writing. After a rank has died, the last list stays."""
         assert self._spec.restart.resume is not None
         if (busy := writing()) is None:
@@ -172,7 +174,7 @@ class RestartFiles:
     def has_suspect(self) -> bool:
         return self.watch is not None and self.watch.checkpoints.record.suspect is not None
 
-    def finish(self, tick: Tick) -> None:
+    def finish(self, tick: TickCallback) -> None:
         """Keep what the ranks have overwritten. If the script has run to its end, remove all other copies."""
         if not self._ranks.all_succeeded or any(rank.signaled_by_us for rank in self._ranks.reports()):
             self.guard.keep_overwritten(tick)
@@ -193,7 +195,7 @@ def _find_stored_matches(url: str, when: str) -> list[str]:
     top = "saved" if when.startswith(SAVED_PREFIX) else "work"
     pattern = PurePosixPath(top, when.removeprefix(SAVED_PREFIX))
     matches: dict[str, None] = {}
-    versions = newest(read_indexes(files_folder(url)))
+    versions = find_newest_versions(read_indexes(files_folder(url)))
     for path, version in sorted(versions.items(), key=lambda pair: pair[1].age_key, reverse=True):
         parts = (*reversed(PurePosixPath(path).parents), PurePosixPath(path))
         match = next((str(part) for part in parts if fnmatchcase(str(part), str(pattern).replace("**/", "*"))), None)

@@ -18,9 +18,9 @@ import threading
 from io import FileIO
 
 from keepstep.common.validation.limits import EXEC_LEASE_S as LEASE_S
-from keepstep.common.validation.secret_masking import EchoStream, Mask, Stream
+from keepstep.common.validation.secret_masking import EchoStreamMasker, SecretMask, StreamMasker
 from keepstep.launcher.launcher import START_SCRIPT
-from keepstep.protocol.messages import MESSAGE_BYTES, ExecExited, Interrupt, StartExec, decode_untrusted, encode
+from keepstep.protocol.messages import MESSAGE_BYTES, ExecExited, Interrupt, StartExec, decode_untrusted, encode_message
 from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.launcher_client import LauncherClient
 from workers.contract.execs import CHUNK_BYTES, WAIT_S, ExecInput, ExecOrder, ExecOutput, Terminal
@@ -31,15 +31,15 @@ CUT_SHORT = 125  # the exit code if the command's own is unknown
 GONE = f"the command was ended, because the job left its node or its client was silent for {LEASE_S:g} s; run it again"
 
 
-class Execs:
+class ExecManager:
     """Every call raises ValueError with a message for the user if it is not possible."""
 
-    def __init__(self, mask: Mask, environment: JobEnvironment, launcher: LauncherClient) -> None:
+    def __init__(self, mask: SecretMask, environment: JobEnvironment, launcher: LauncherClient) -> None:
         self._mask = mask
         self._environment = environment
         self._launcher = launcher
         self._orders: dict[str, ExecOrder] = {}
-        self._started: dict[str, _Exec] = {}
+        self._started: dict[str, _ExecSession] = {}
         self._leases: dict[str, asyncio.TimerHandle] = {}
 
     def open(self, order: ExecOrder) -> str:
@@ -79,22 +79,22 @@ class Execs:
             self._leases[token].cancel()
         self._leases[token] = asyncio.get_running_loop().call_later(LEASE_S, self.end, token)
 
-    def _running(self, token: str) -> _Exec:
+    def _running(self, token: str) -> _ExecSession:
         if (order := self._orders.get(token)) is None:
             raise ValueError(GONE)
         self._renew(token)
         if token not in self._started:
             try:
-                self._started[token] = _Exec(order, self._launcher, self._mask, exec_environment(self._variables(order.rank)))
+                self._started[token] = _ExecSession(order, self._launcher, self._mask, exec_environment(self._variables(order.rank)))
             except OSError as error:
                 raise ValueError(f"the node of rank {order.rank} cannot start the command: {error}") from error
         return self._started[token]
 
 
-class _Exec:
+class _ExecSession:
     """A started command. With a terminal, it has one stream of output, otherwise two."""
 
-    def __init__(self, order: ExecOrder, launcher: LauncherClient, mask: Mask, env: dict[str, str]) -> None:
+    def __init__(self, order: ExecOrder, launcher: LauncherClient, mask: SecretMask, env: dict[str, str]) -> None:
         self._reading, self._writing = asyncio.Lock(), asyncio.Lock()
         self._accepted, self._last, self._ended = 0, ExecOutput(-1), False
         self._exit_code: int | None = None
@@ -104,15 +104,15 @@ class _Exec:
             self._link, link = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             ours.enter_context(self._link).setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
             theirs.enter_context(link)
-            own, streams = _terminal(order.terminal) if order.terminal else _pipes()
+            own, streams = _open_terminal(order.terminal) if order.terminal else _open_pipes()
             self._stdin, *outputs = (ours.enter_context(FileIO(fd, "w" if fd == own[0] else "r")) for fd in own)
             for fd in set(streams):
                 theirs.callback(os.close, fd)
             for fd in (*own, self._link.fileno()):
                 os.set_blocking(fd, False)
-            self._outputs = [(file, (EchoStream if order.terminal else Stream)(mask)) for file in outputs]
+            self._outputs = [(file, (EchoStreamMasker if order.terminal else StreamMasker)(mask)) for file in outputs]
             env |= {"TERM": order.terminal.term} if order.terminal else {}
-            socket.send_fds(self._link, [encode(StartExec(list(order.command), str(launcher.cwd), env))], streams)
+            socket.send_fds(self._link, [encode_message(StartExec(list(order.command), str(launcher.cwd), env))], streams)
             _start_parent(launcher, link, streams[2])
             self._files = ours.pop_all()
 
@@ -121,7 +121,7 @@ class _Exec:
             termios.tcsetwinsize(self._stdin, (given.terminal.rows, given.terminal.columns))
         if given.interrupt:
             with contextlib.suppress(OSError):
-                self._link.send(encode(Interrupt()))
+                self._link.send(encode_message(Interrupt()))
         if given.data or given.close:
             async with self._writing:
                 await self._feed(given)
@@ -132,7 +132,7 @@ class _Exec:
             raise ValueError(f"offset: is {given.offset}, but the command has only got {self._accepted} bytes; continue from there")
         if rest := given.data[self._accepted - given.offset :]:
             try:
-                await _ready([self._stdin.fileno()], write=True)
+                await _wait_until_ready([self._stdin.fileno()], write=True)
                 self._accepted += self._stdin.write(rest) or 0
             except (OSError, ValueError):  # the command reads no more
                 self._accepted += len(rest)
@@ -143,7 +143,7 @@ class _Exec:
         async with self._reading:
             if number == self._last.number + 1 and self._last.exit_code is None:
                 if self._exit_code is None and not self._ended:
-                    await _ready([self._link.fileno(), *(file.fileno() for file, _ in self._outputs if not file.closed)])
+                    await _wait_until_ready([self._link.fileno(), *(file.fileno() for file, _ in self._outputs if not file.closed)])
                 if self._ended:
                     raise ValueError(GONE)
                 self._last = self._take(number)
@@ -154,7 +154,7 @@ class _Exec:
     def _take(self, number: int) -> ExecOutput:
         """Look for the exit first: after it, empty streams prove that the output is complete."""
         self._check_exit()
-        chunks = [_available(file) for file, _ in self._outputs]
+        chunks = [_read_available(file) for file, _ in self._outputs]
         if self._exit_code is None or any(chunks):
             stdout, *stderr = (stream.feed(chunk) for chunk, (_, stream) in zip(chunks, self._outputs, strict=True))
             return ExecOutput(number, stdout, b"".join(stderr))
@@ -198,19 +198,19 @@ def _start_parent(launcher: LauncherClient, link: socket.socket, errors: int) ->
     threading.Thread(target=parent.wait, name="exec", daemon=True).start()
 
 
-def _terminal(size: Terminal) -> tuple[list[int], list[int]]:
+def _open_terminal(size: Terminal) -> tuple[list[int], list[int]]:
     """Return our descriptors, input first, and the command's three."""
     ours, theirs = os.openpty()
     termios.tcsetwinsize(ours, (size.rows, size.columns))
     return [ours, os.dup(ours)], [theirs] * 3
 
 
-def _pipes() -> tuple[list[int], list[int]]:
+def _open_pipes() -> tuple[list[int], list[int]]:
     stdin, stdout, stderr = os.pipe(), os.pipe(), os.pipe()
     return [stdin[1], stdout[0], stderr[0]], [stdin[0], stdout[1], stderr[1]]
 
 
-def _available(file: FileIO) -> bytes:
+def _read_available(file: FileIO) -> bytes:
     """Return what can be read at once. Closes the file at its end."""
     data = b""
     while len(data) < CHUNK_BYTES and not file.closed:
@@ -226,7 +226,7 @@ def _available(file: FileIO) -> bytes:
     return data
 
 
-async def _ready(fds: list[int], write: bool = False) -> None:
+async def _wait_until_ready(fds: list[int], write: bool = False) -> None:
     """Wait until one of the files can be read or written, at most WAIT_S."""
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
     add, remove = (loop.add_writer, loop.remove_writer) if write else (loop.add_reader, loop.remove_reader)

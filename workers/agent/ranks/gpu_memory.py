@@ -15,15 +15,15 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.accelerators.vendors import Vendor, identify_gpus, node_vendor
+from keepstep.accelerators.vendors import GpuVendor, detect_vendor, identify_gpus
 from keepstep.reasons import EventReason
-from keepstep.system.process_tree import os_state
+from keepstep.system.process_tree import read_process_state
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.launcher_client import LauncherClient
 from workers.agent.ranks.processes import RankProcesses
 from workers.contract.messages import RankReport
-from workers.health.child_client import Probe
-from workers.system.background import in_thread
+from workers.health.child_client import IsolatedProbe
+from workers.system.background import run_in_thread
 
 RELEASE_S = 60.0
 FITS_S = 300.0  # a script that reports no steps has trained if it ran this long
@@ -38,7 +38,7 @@ class GpuOccupied(Exception):
 
 
 @dataclass(frozen=True)
-class Unowned:
+class UnownedMemory:
     """The bytes of a GPU that no running process owns, out of ``total``. ``pids``: that the driver lists, but that we don't see running."""
 
     size: int
@@ -46,17 +46,17 @@ class Unowned:
     pids: tuple[int, ...]
 
 
-def gpus_of_job(reading: Mapping[str, Any], vendor: Vendor, env: Mapping[str, str]) -> dict[str, Any]:
+def gpus_of_job(reading: Mapping[str, Any], vendor: GpuVendor, env: Mapping[str, str]) -> dict[str, Any]:
     """Return the GPUs of a probe's reading that ``env`` selects by number, UUID or the start of a UUID. Leave out what is in doubt."""
     names = identify_gpus(vendor, env)
     uuids = tuple(name for name in names if name.startswith("GPU-"))
     return {index: gpu for index, gpu in reading.items() if index in names or gpu["uuid"].startswith(uuids)}
 
 
-def _unowned(gpu: Mapping[str, Any]) -> Unowned:
-    running = {pid: size for pid, size in gpu["processes"].items() if os_state(int(pid)) not in (None, "Z")}
+def _measure_unowned(gpu: Mapping[str, Any]) -> UnownedMemory:
+    running = {pid: size for pid, size in gpu["processes"].items() if read_process_state(int(pid)) not in (None, "Z")}
     size = max(0, gpu["used"] - sum(running.values()))  # the driver does not read both at the same moment
-    return Unowned(size, gpu["total"], tuple(int(pid) for pid in gpu["processes"] if pid not in running))
+    return UnownedMemory(size, gpu["total"], tuple(int(pid) for pid in gpu["processes"] if pid not in running))
 
 
 def _has_trained(rank: RankReport) -> bool:
@@ -65,7 +65,7 @@ def _has_trained(rank: RankReport) -> bool:
     return (rank.ended_at or time.time()) - (rank.started_at or math.inf) > FITS_S
 
 
-def leftovers(now: Mapping[str, Unowned], before: Mapping[str, int]) -> str:
+def describe_leaked_memory(now: Mapping[str, UnownedMemory], before: Mapping[str, int]) -> str:
     """Describe the GPUs that have more unowned memory than ``before``; empty if there are none."""
     found = []
     for index, gpu in now.items():
@@ -75,13 +75,13 @@ def leftovers(now: Mapping[str, Unowned], before: Mapping[str, int]) -> str:
     return ", ".join(found)
 
 
-class GpuMemory:
+class GpuMemoryGate:
     def __init__(self, context: NodeContext, launcher: LauncherClient, ranks: RankProcesses) -> None:
         self._context = context
         self._launcher = launcher
         self._ranks = ranks
-        self._vendor = node_vendor() if context.spec.resources.gpus_per_node else None
-        self._probe, self._closed = Probe(ANSWER_S), threading.Event()
+        self._vendor = detect_vendor() if context.spec.resources.gpus_per_node else None
+        self._probe, self._closed = IsolatedProbe(ANSWER_S), threading.Event()
         self._before: dict[str, int] = {}  # unowned bytes by GPU
         self._tolerated: dict[str, int] = {}  # the same when the last ranks started, if they had to start beside leftovers
         self._wait: asyncio.Task[None] | None = None
@@ -93,7 +93,7 @@ class GpuMemory:
             return True
         if self._wait is None or (self._wait.done() and generation != self._generation):
             trained = any(map(_has_trained, self._ranks.reports()))
-            self._wait = asyncio.create_task(in_thread(self._await_release, self._vendor, trained))
+            self._wait = asyncio.create_task(run_in_thread(self._await_release, self._vendor, trained))
         self._generation, wait = generation, self._wait
         await asyncio.wait([wait], timeout=wait_s)
         if wait.done():
@@ -103,13 +103,13 @@ class GpuMemory:
     def close(self) -> None:
         self._closed.set()
 
-    def _await_release(self, vendor: Vendor, trained: bool) -> None:
+    def _await_release(self, vendor: GpuVendor, trained: bool) -> None:
         """The job may fit beside what is left, so it gets one try. If it then finishes no step, the node is to blame."""
         deadline, tried = time.monotonic() + RELEASE_S, bool(self._tolerated) and not trained
         if trained:  # it fits, so don't wait for the same memory again
             self._before |= self._tolerated
         with closing(self._probe):
-            while (held := leftovers(now := self._read(vendor), self._before)) and not tried and time.monotonic() < deadline:
+            while (held := describe_leaked_memory(now := self._read(vendor), self._before)) and not tried and time.monotonic() < deadline:
                 if self._closed.wait(POLL_S):
                     return
         remedy = "Look for the owner with nvidia-smi or amd-smi, or reset the GPU"
@@ -123,7 +123,7 @@ class GpuMemory:
         self._tolerated = {index: gpu.size for index, gpu in now.items() if held}
         self._before |= {index: min(gpu.size, self._before.get(index, gpu.size)) for index, gpu in now.items()}
 
-    def _read(self, vendor: Vendor) -> dict[str, Unowned]:
+    def _read(self, vendor: GpuVendor) -> dict[str, UnownedMemory]:
         """Return the job's GPUs; none if the driver does not answer. The node's monitor reports that."""
         reading = self._probe.read(ANSWER_S, f"probes.{vendor.probe}.read_memory")
-        return {index: _unowned(gpu) for index, gpu in gpus_of_job(reading, vendor, self._launcher.variables).items()}
+        return {index: _measure_unowned(gpu) for index, gpu in gpus_of_job(reading, vendor, self._launcher.variables).items()}

@@ -8,15 +8,15 @@ from pathlib import Path
 
 from keepstep.accelerators.confinement import confine_variables
 from keepstep.accelerators.nccl_config import configures_interface
-from keepstep.common.validation.env_expansion import Expansion
-from keepstep.common.validation.secret_detection import exposed
+from keepstep.common.validation.env_expansion import VariableExpansion
+from keepstep.common.validation.secret_detection import find_secrets
 from keepstep.protocol.messages import StartRank
 from keepstep.reasons import EventReason
 from workers.agent.node_context import NodeContext
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.secrets import Secrets
 from workers.launchers.rank_environment import expand_for_rank, launcher_environment, node_environment, rank_environment
-from workers.preparation.runtime import Runtime
+from workers.preparation.runtime import PreparedRuntime
 from workers.preparation.working_dir import saved_folder
 
 MAX_VARIABLE_NOTES = 5
@@ -32,7 +32,7 @@ class JobEnvironment:
         self._noted_texts: set[str] = set()
         self.secrets = Secrets()
         # The job's ``env``, as the launcher has it
-        self.job_variables = Expansion(context.spec.env, self._node_variables).values
+        self.job_variables = VariableExpansion(context.spec.env, self._node_variables).values
         # What each rank got at its newest start, in addition to the launcher's variables
         self.rank_variables: dict[int, dict[str, str]] = {}
 
@@ -42,17 +42,17 @@ class JobEnvironment:
         confined = confine_variables(secrets.values, spec.resources.gpus_per_node, os.environ)
         self.secrets = Secrets(confined)
         expanded = expand_for_rank(spec.env, self._node_variables, self.secrets.values).values
-        exposed_values = [expanded[name] for name in exposed(expanded)]
+        exposed_values = [expanded[name] for name in find_secrets(expanded)]
         self._context.mask.add(self.secrets.values.values(), exposed_values)
 
-    def prepare_launcher(self, runtime: Runtime, cwd: Path) -> dict[str, str]:
+    def prepare_launcher(self, runtime: PreparedRuntime, cwd: Path) -> dict[str, str]:
         """Expand the job's ``env`` for a new launcher, and return all its variables."""
         without_job = self._build_launcher_variables({}, runtime, cwd)
         self._node_variables = runtime.variables_inside(without_job) | {"PWD": str(cwd)}
-        self.job_variables = Expansion(self._context.spec.env, self._node_variables).values
+        self.job_variables = VariableExpansion(self._context.spec.env, self._node_variables).values
         return self._build_launcher_variables(self.job_variables, runtime, cwd)
 
-    def _build_launcher_variables(self, of_job: dict[str, str], runtime: Runtime, cwd: Path) -> dict[str, str]:
+    def _build_launcher_variables(self, of_job: dict[str, str], runtime: PreparedRuntime, cwd: Path) -> dict[str, str]:
         context = self._context
         nccl_file = configures_interface({**os.environ, **of_job}, cwd, in_container=bool(runtime.prefix))
         spec = replace(context.spec, env=of_job)
@@ -70,7 +70,7 @@ class JobEnvironment:
         env |= overrides
         self.rank_variables[number] = env
         secret_names = list(self.secrets.values)
-        exposed_names = exposed(spec.env | overrides)
+        exposed_names = find_secrets(spec.env | overrides)
         return StartRank(number, order.generation, env, secret_names, exposed_names, arguments=list(order.arguments), cold=bool(overrides))
 
     def _expand_overrides(self, number: int, of_rank: dict[str, str]) -> dict[str, str]:

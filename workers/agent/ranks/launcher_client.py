@@ -19,7 +19,7 @@ from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.rendezvous import RendezvousStores
 from workers.launchers.launcher_link import LauncherLink
 from workers.launchers.warm_launchers import WarmLauncher
-from workers.preparation.runtime import NODE_RUNTIME, Runtime
+from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
 from workers.system.processes import end_group
 
 STOP_S = 10.0  # if the launcher has not ended its ranks by then, we kill it
@@ -102,7 +102,7 @@ class LauncherClient:
         """Become the parent of all that a launcher leaves behind, so that we can end it."""
         self._other_children = adopt_orphans()
 
-    def use_runtime(self, runtime: Runtime, warm: WarmLauncher | None) -> None:
+    def use_runtime(self, runtime: PreparedRuntime, warm: WarmLauncher | None) -> None:
         """Start launchers in ``runtime`` from now on, as forks of ``warm`` if there is one."""
         self.runtime = runtime
         self._warm = warm
@@ -179,7 +179,7 @@ class LauncherClient:
 
     # reports
 
-    def _on_report(self, report: messages.Report) -> None:
+    def _on_report(self, report: messages.LauncherReport) -> None:
         match report:
             case messages.Ready():
                 self._on_ready(report)

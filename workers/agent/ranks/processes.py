@@ -15,9 +15,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.accelerators.vendors import NUMBERING, NVIDIA, identify_gpus, node_vendor
-from keepstep.launcher.drills import inject, remove_cgroup
-from keepstep.protocol.notes import notes
+from keepstep.accelerators.vendors import NUMBERING, NVIDIA, detect_vendor, identify_gpus
+from keepstep.launcher.drills import inject_fault, remove_cgroup
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.sanitizing import cut_text
 from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
@@ -25,13 +25,13 @@ from keepstep.system.process_tree import send_signal
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.launcher_client import LauncherClient
-from workers.agent.ranks.rank_reports import Window, urgent
+from workers.agent.ranks.rank_reports import StepTimeWindow, urgent_fields
 from workers.agent.ranks.watched_rank import WatchedRank
 from workers.contract.agent_messages import LaunchOrder, MergedVerdict
 from workers.contract.messages import RankReport, RankState
-from workers.evidence.stacks import Evidence
+from workers.evidence.stacks import StackCollector
 from workers.logs.capture import LogPump, log_name
-from workers.logs.fatal_lines import LastWords
+from workers.logs.fatal_lines import FatalLineBuffer
 from workers.logs.object_store import RemoteLogs
 from workers.network.tcp_ports import ReservedPorts
 from workers.policy.integrity.verification import merge_verdicts
@@ -77,7 +77,7 @@ class RankProcesses:
         # Each launch replaces these
         self.generation = context.spec.first_generation - 1
         self.order: LaunchOrder | None = None
-        self.evidence = Evidence()
+        self.evidence = StackCollector()
         self.separates_replicas = False
         self._ranks: dict[int, WatchedRank] = {}
         self._uses_own_store = False  # our launcher serves the generation's store
@@ -94,7 +94,7 @@ class RankProcesses:
         recent_times = {number: rank.window.recent for number, rank in self._ranks.items()}
         self.generation = order.generation
         self.order = order
-        self.evidence = Evidence()
+        self.evidence = StackCollector()
         self.separates_replicas = False
         self._ranks = {}
         self._uses_own_store = order.agent_store and position == 0
@@ -125,8 +125,8 @@ class RankProcesses:
         for file_of in (files.error, files.status_page, files.protection, files.first_update):
             file_of(number).unlink(missing_ok=True)
         report = replace(self._make_first_report(number, order.generation), **known)
-        last_words = LastWords(has_gpus=bool(context.spec.resources.gpus_per_node))
-        window = Window(report.recent_times)
+        last_words = FatalLineBuffer(has_gpus=bool(context.spec.resources.gpus_per_node))
+        window = StepTimeWindow(report.recent_times)
         folders = self._list_written_folders()
         self._ranks[number] = WatchedRank(report, order, window, context.shm, folders, last_words)
         log_file = context.home / log_name(context.spec.attempt, order.generation, number)
@@ -145,7 +145,7 @@ class RankProcesses:
         report = replace(report, started_at=time.time(), node_name=place.name, role=spec.role_of(number))
         if local_rank == 0 and spec.resources.gpus_per_node:
             # As Ray assigned them, whatever the job's `env` claims.
-            gpus = identify_gpus(node_vendor() or NVIDIA, {**NUMBERING, **os.environ})
+            gpus = identify_gpus(detect_vendor() or NVIDIA, {**NUMBERING, **os.environ})
             report = replace(report, node_gpus=gpus)
         return report
 
@@ -260,7 +260,7 @@ class RankProcesses:
         limits_silence = self._context.spec.timeouts.silence_s is not None
         hang_is_detected = previous.reports_steps or previous.counted or limits_silence
         try:
-            description, cgroup = inject(fault, pid, python, hang_is_detected=hang_is_detected)
+            description, cgroup = inject_fault(fault, pid, python, hang_is_detected=hang_is_detected)
         except (ValueError, OSError):
             rank.report = previous
             raise
@@ -333,21 +333,21 @@ class RankProcesses:
         living = {n: r for n, r in self._ranks.items() if r.report.ended_at is None}
         return {n: r.signs.quiet_s for n, r in living.items()} if self._context.spec.timeouts.silence_s is not None else {}
 
-    def read_boards(self, only_urgent: bool = False) -> None:
+    def read_status_pages(self, only_urgent: bool = False) -> None:
         """Update the reports from the status pages. Urgent changes wake the coordinator."""
-        read = WatchedRank.follow if only_urgent else WatchedRank.read_board
-        previous = [(urgent(r.report), r.verdict) for r in self._ranks.values()]
+        read = WatchedRank.follow if only_urgent else WatchedRank.read_status_page
+        previous = [(urgent_fields(r.report), r.verdict) for r in self._ranks.values()]
         for number, rank in self._ranks.items():
             if rank.report.ended_at is None:
                 read(rank)
                 if rank.report.pid is not None:
                     rank.signs.sample(rank.report.pid, self._log_pump.progress(number), self._context.spec.timeouts.silence_s is not None)
-        if self._read_notes() or previous != [(urgent(r.report), r.verdict) for r in self._ranks.values()]:
+        if self._read_notes() or previous != [(urgent_fields(r.report), r.verdict) for r in self._ranks.values()]:
             self._context.notify_change()
 
     def _read_notes(self) -> bool:
         """Collect the notes of the ranks. Returns whether there are new ones."""
-        new_notes = notes(self._context.shm, self._reported_notes)
+        new_notes = read_notes(self._context.shm, self._reported_notes)
         self._reported_notes |= new_notes.keys()
         for number, reason, text in new_notes.values():
             masked = self._context.mask.text(text)
@@ -372,7 +372,7 @@ class RankProcesses:
         for number in self.pids():
             self._ranks[number].link_status_page()
 
-    def training_board(self, number: int) -> StatusPage | None:
+    def training_status_page(self, number: int) -> StatusPage | None:
         """Return the status page of a rank that is running and has reported a step."""
         rank = self._ranks.get(number)
         return rank.board if rank and rank.report.step and not rank.report.counted and rank.report.ended_at is None else None

@@ -21,7 +21,7 @@ from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
 from workers.contract.profiles import FOLDER, INTERRUPTED, SUFFIXES, Profile, ProfileState
 from workers.storage.folders import LocalFolder, open_folder
-from workers.system.background import in_thread
+from workers.system.background import run_in_thread
 
 _log = logging.getLogger(__name__)
 POLL_S = 0.1
@@ -30,7 +30,7 @@ RETRY_S = 10.0
 PROBLEM_CHARACTERS = 1000
 
 
-class Profiling:
+class ProfileCollector:
     def __init__(self, context: NodeContext, ranks: RankProcesses) -> None:
         self._context = context
         self._ranks = ranks
@@ -44,10 +44,10 @@ class Profiling:
             raise ValueError(f"rank {profile.rank} is already being profiled. Wait until that profile is ready")
         self._busy.add(profile.rank)
         try:
-            await in_thread(self._record, profile, limit_s=ACCEPT_S)
+            await run_in_thread(self._record, profile, limit_s=ACCEPT_S)
         except Exception as error:  # storage libraries raise many types
             self._busy.discard(profile.rank)
-            raise ValueError(self._context.mask.text(_not_stored(error))) from None
+            raise ValueError(self._context.mask.text(_explain_store_failure(error))) from None
 
     async def take(self, profile: Profile) -> None:
         """Get the trace, store it, and remove it from this node."""
@@ -57,22 +57,22 @@ class Profiling:
             link.unlink(missing_ok=True)
             link.symlink_to(folder)
             traced = await self._traced(profile)
-            profile = await in_thread(self._store, profile, folder, limit_s=UPLOAD_S) if traced else self._failed(profile, INTERRUPTED)
+            profile = await run_in_thread(self._store, profile, folder, limit_s=UPLOAD_S) if traced else self._failed(profile, INTERRUPTED)
         except Exception as error:
-            profile = self._failed(profile, _not_stored(error))
+            profile = self._failed(profile, _explain_store_failure(error))
         finally:
             self._busy.discard(profile.rank)
             link.unlink(missing_ok=True)
-            await in_thread(lambda: shutil.rmtree(folder, ignore_errors=True))
+            await run_in_thread(lambda: shutil.rmtree(folder, ignore_errors=True))
         while True:  # a user is waiting for the outcome
             try:
-                return await in_thread(self._record, profile)
+                return await run_in_thread(self._record, profile)
             except Exception as error:
                 _log.warning("cannot record the outcome of profile %s; trying again: %s", profile.id, error)
                 await asyncio.sleep(RETRY_S)
 
     def _board(self, profile: Profile) -> StatusPage | None:
-        return self._ranks.training_board(profile.rank) if self._ranks.generation == profile.generation else None
+        return self._ranks.training_status_page(profile.rank) if self._ranks.generation == profile.generation else None
 
     async def _traced(self, profile: Profile) -> bool:
         """Ask the rank, and return whether it answered before it ended."""
@@ -91,7 +91,7 @@ class Profiling:
             return self._failed(profile, problem or "the profiler wrote no trace. Check the rank's log, and the disk space on its node")
         path, suffix = found[0]
         chunks = LocalFolder(path.parent).read(path.name)
-        size = self._write(profile.id + suffix, _gzipped(chunks) if suffix.endswith(".gz") else chunks)
+        size = self._write(profile.id + suffix, _gzip_chunks(chunks) if suffix.endswith(".gz") else chunks)
         return replace(profile, state=ProfileState.READY, steps=steps, file=profile.id + suffix, bytes=size)
 
     def _failed(self, profile: Profile, problem: str) -> Profile:
@@ -104,11 +104,11 @@ class Profiling:
         return open_folder(self._context.spec.storage_url).child(FOLDER).write(name, chunks)[0]
 
 
-def _not_stored(error: Exception) -> str:
+def _explain_store_failure(error: Exception) -> str:
     return f"the profile cannot be stored: {str(error) or 'no answer in time'}. Check the job's storage, and the disk space on the node"
 
 
-def _gzipped(chunks: Iterator[bytes]) -> Iterator[bytes]:
+def _gzip_chunks(chunks: Iterator[bytes]) -> Iterator[bytes]:
     packer = zlib.compressobj(level=1, wbits=31)  # 31: with a gzip header
     yield from map(packer.compress, chunks)
     yield packer.flush()

@@ -17,29 +17,29 @@ _ROUTINE = (RankPhase.COMPILE, RankPhase.EVAL, RankPhase.SAVE)  # a script may a
 
 
 @dataclass(frozen=True)
-class Window:
+class StepTimeWindow:
     """The ``recent`` times of a rank: its totals minus those at ``start``. It begins with the previous generation's, if there are any."""
 
     recent: StepTimes | None = None
     start: StepTimes = _ZERO
     next_start: StepTimes = _ZERO
 
-    def moved(self, totals: StepTimes | None) -> Window:
+    def moved(self, totals: StepTimes | None) -> StepTimeWindow:
         """Return the window that ends at ``totals``."""
         if totals is None or (self.recent is not None and totals.steps < ENOUGH_STEPS <= self.recent.steps):
             return self
-        newest = _since(self.next_start, totals)
+        newest = _subtract_times(self.next_start, totals)
         if newest.seconds - newest.between_steps >= WINDOW_S and newest.steps >= ENOUGH_STEPS:
-            return Window(newest, self.next_start, totals)
-        return Window(_since(self.start, totals), self.start, self.next_start)
+            return StepTimeWindow(newest, self.next_start, totals)
+        return StepTimeWindow(_subtract_times(self.start, totals), self.start, self.next_start)
 
 
-def _since(start: StepTimes, end: StepTimes) -> StepTimes:
+def _subtract_times(start: StepTimes, end: StepTimes) -> StepTimes:
     fields: dict[str, Any] = {name: None if value is None else value - (getattr(start, name) or 0) for name, value in vars(end).items()}
     return StepTimes(**fields)
 
 
-def from_board(report: RankReport, board: StatusView, await_step: int) -> RankReport:
+def apply_status_page(report: RankReport, board: StatusView, await_step: int) -> RankReport:
     """Return the report with the status page's values. ``await_step``: the first step that no earlier generation has finished."""
     new = [at for step, at in board.steps if step >= await_step]
     return replace(
@@ -70,7 +70,7 @@ def from_board(report: RankReport, board: StatusView, await_step: int) -> RankRe
     )
 
 
-def with_counted(report: RankReport, counted: StatusView, await_step: int) -> RankReport:
+def apply_counted_steps(report: RankReport, counted: StatusView, await_step: int) -> RankReport:
     """Return the report with the steps from the page for counted ones. If the script loaded no step, we wait only for its first."""
     loaded = counted.restored if counted.restored_at else None
     new = (at for step, at in counted.steps if step >= await_step)
@@ -98,7 +98,7 @@ def find_updates(board: StatusView, counted: StatusView | None) -> CountedUpdate
     return CountedUpdates(counted.step, loaded, counted.first_step_at or counted.step_at, counted.step_at)
 
 
-def urgent(report: RankReport) -> tuple[object, ...]:
+def urgent_fields(report: RankReport) -> tuple[object, ...]:
     """Return the values whose change must reach the coordinator at once."""
     return (
         report.reports_steps,

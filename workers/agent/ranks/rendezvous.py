@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Callable
 
-from keepstep.protocol.messages import OpenStore, Order
+from keepstep.protocol.messages import LauncherOrder, OpenStore
 from workers.network.tcp_ports import PortBlock
 
 OPEN_TIMEOUT_S = 10.0
@@ -15,7 +15,7 @@ OPEN_TIMEOUT_S = 10.0
 class RendezvousStores:
     """``send`` sends an order to the launcher and raises ConnectionError if it is gone. ``secret`` signs what ranks write to a store."""
 
-    def __init__(self, send: Callable[[Order], None]) -> None:
+    def __init__(self, send: Callable[[LauncherOrder], None]) -> None:
         self.secret = secrets.token_hex(16)
         self._send = send
         self._ports: dict[int, asyncio.Future[int]] = {}

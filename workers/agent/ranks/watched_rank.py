@@ -19,12 +19,12 @@ from keepstep.protocol.status_page import StatusPage, StatusView
 from keepstep.protocol.verification import read_verdict
 from keepstep.rank.claim import NestedLauncher
 from keepstep.rank.reporting.errors import read_error
-from keepstep.system.process_tree import os_state
-from workers.agent.ranks.rank_reports import Window, find_updates, from_board, with_counted
+from keepstep.system.process_tree import read_process_state
+from workers.agent.ranks.rank_reports import StepTimeWindow, apply_counted_steps, apply_status_page, find_updates
 from workers.contract.agent_messages import LaunchOrder, MergedVerdict
 from workers.contract.messages import RankReport, RankState
-from workers.evidence.liveness import Signs
-from workers.logs.fatal_lines import LastWords
+from workers.evidence.liveness import LivenessTracker
+from workers.logs.fatal_lines import FatalLineBuffer
 from workers.system.disks import describe_full_disks
 
 REPORT_AGE_S = 1.0  # at most, while no coordinator asks for a status
@@ -34,12 +34,12 @@ REPORT_AGE_S = 1.0  # at most, while no coordinator asks for a status
 class WatchedRank:
     report: RankReport
     order: LaunchOrder
-    window: Window
+    window: StepTimeWindow
     shm: Path
     folders: list[str]  # where the rank writes; checked for a full disk when it fails
-    last_words: LastWords = field(default_factory=LastWords)
+    last_words: FatalLineBuffer = field(default_factory=FatalLineBuffer)
     board: StatusPage | None = None
-    signs: Signs = field(default_factory=Signs)
+    signs: LivenessTracker = field(default_factory=LivenessTracker)
     counted_page: StatusPage | None = None
     problem: str | None = None  # the first invalid value on its status page
     is_terminated: bool = False  # see ``StatusPage.mark_terminated``
@@ -51,10 +51,10 @@ class WatchedRank:
     _stepping: StatusPage | None = None  # the page whose further steps are routine
 
     def follow(self) -> None:
-        """Like ``read_board``, but routine steps only count as signs of life. They reach the report with the next reading."""
+        """Like ``read_status_page``, but routine steps only count as signs of life. They reach the report with the next reading."""
         outline = self._read_outline()
         if self.board is None or outline is None or outline != self._outline or time.monotonic() - self._read_at > REPORT_AGE_S:
-            self.read_board()
+            self.read_status_page()
             return
         if self._stepping is not None:
             self.signs.show((self._stepping.step or None, self._stage))
@@ -79,7 +79,7 @@ class WatchedRank:
     def _protection_file(self) -> Path:
         return NodeFiles(self.shm).protection(self.report.rank)
 
-    def read_board(self) -> None:
+    def read_status_page(self) -> None:
         """Update the report from the status page."""
         report = self.report
         outline, self._outline = self._read_outline(), None  # first, so that a change during this reading leads to another
@@ -107,9 +107,9 @@ class WatchedRank:
         if board.step or board.restored_at:  # after a stage with reported steps, updates are not the job's steps
             counted = None
         if report.counted and counted is None:
-            report, self.window = report.uncounted(), Window()
-        shown = from_board(report, board, self.order.await_step)
-        shown = with_counted(shown, counted, self.order.await_step) if counted else shown
+            report, self.window = report.without_counted_steps(), StepTimeWindow()
+        shown = apply_status_page(report, board, self.order.await_step)
+        shown = apply_counted_steps(shown, counted, self.order.await_step) if counted else shown
         read = board.progress if board.phase is RankPhase.RESTORE else None  # a large resize takes minutes
         self._stage = board.generation, board.phase, board.phase_at, board.restored_at, board.reports_steps, board.failed_at, read
         stepping = self.counted_page if updates or counted else self.board
@@ -128,10 +128,10 @@ class WatchedRank:
             recent_times=self.window.recent,
             error=read_error(files.error(report.rank)) if board.failed_at else report.error,
             disk_full=describe_full_disks(self.folders) if failed_now else report.disk_full,
-            os_state=os_state(report.pid) if report.pid and report.ended_at is None else None,
+            os_state=read_process_state(report.pid) if report.pid and report.ended_at is None else None,
         )
         if board.failed_at is not None:  # after a GPU error, the process may never exit
-            self.report = replace(self.report, last_words=self.last_words.explaining(board.failed_at, self.report.step_at))
+            self.report = replace(self.report, last_words=self.last_words.find_failure_lines(board.failed_at, self.report.step_at))
 
     def link_status_page(self) -> None:
         """Give a removed status page its name back, for code that opens it later. The processes that have mapped it would miss a copy.
@@ -163,7 +163,7 @@ class WatchedRank:
 
     def record_exit(self, at: float, code: int, tail: str) -> None:
         """Complete the report. ``code`` is negative for a signal; ``tail`` is the rank's last output."""
-        self.read_board()
+        self.read_status_page()
         if code == 0 and self.report.error is not None and self.report.error.type == NestedLauncher.__name__:
             code = 1  # a training was refused, and a shell's `wait` hides that
         if code == 0 and self.is_terminated and not self.report.signaled_by_us:
@@ -182,7 +182,7 @@ class WatchedRank:
         )
         if code != 0:
             failed_at = self.report.failed_at or (at if code > 0 else self.last_words.printed_at)  # a core dump can take minutes
-            self.report = replace(self.report, last_words=self.last_words.explaining(failed_at, self.report.step_at))
+            self.report = replace(self.report, last_words=self.last_words.find_failure_lines(failed_at, self.report.step_at))
 
 
 def _read_optional(file: Path, kind: type) -> Any:

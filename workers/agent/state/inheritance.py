@@ -13,11 +13,11 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
+from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_atomically
 from keepstep.snapshot.formats.slots import discard_newer
-from workers.contract.agent_messages import Lineage
+from workers.contract.agent_messages import SnapshotLineage
 from workers.contract.group_spec import GroupSpec
-from workers.replication.copies import drop_newer, keep_own
+from workers.replication.copies import drop_newer_copies, store_local_state
 from workers.replication.inbox import read_backups
 from workers.replication.parity_file import drop_parity
 from workers.system.private_files import is_own_folder, remove_own
@@ -25,19 +25,19 @@ from workers.system.processes import CLUSTER_MARK, end_group
 
 
 @dataclass(frozen=True)
-class _Label:
+class _LineageRecord:
     node_name: str  # several nodes may share one machine
-    lineage: Lineage
+    lineage: SnapshotLineage
 
 
-class Inheritance:
+class SnapshotInheritance:
     """``lineage``: of the snapshots in ``shm``; None if no rank has restored there."""
 
     def __init__(self, shm: Path, node_name: str) -> None:
         self._shm, self._node_name = shm, node_name
         self.lineage = self._read_lineage(shm)
 
-    def take_over(self, spec: GroupSpec) -> Lineage | None:
+    def take_over(self, spec: GroupSpec) -> SnapshotLineage | None:
         """Rename the newest folder of a lost attempt to this agent's, which must be empty. Return its lineage, or None if there is none."""
         if spec.inherits is None or not is_own_folder(self._shm.parent):
             return None
@@ -60,30 +60,30 @@ class Inheritance:
 
     def begin(self, attempt: int, generation: int, restored: int) -> None:
         """Call it before the ranks restore, once all steps after ``restored`` are gone."""
-        self.record(Lineage((attempt, generation), self.lineage.generation if self.lineage else None, restored))
+        self.record(SnapshotLineage((attempt, generation), self.lineage.generation if self.lineage else None, restored))
 
-    def drop(self, ranks: Sequence[int], successor: Lineage | None) -> None:
+    def drop(self, ranks: Sequence[int], successor: SnapshotLineage | None) -> None:
         """Remove what is not part of the history of ``successor``. Call it after a survey, while no rank runs."""
         step, files = successor.restored if successor else 0, NodeFiles(self._shm)
         discard_newer(self._shm, ranks, step)
-        drop_newer(self._shm, step)
+        drop_newer_copies(self._shm, step)
         drop_parity(self._shm, lambda head: head.step <= step)
         state = (files.snapshot("*", "*"), files.sketch("*", "*"), files.finished_stage("*"), files.replica_digests("*"))
         for pattern in () if step else state:
             for path in self._shm.glob(pattern.name):
                 remove_own(path)
 
-    def record(self, lineage: Lineage | None) -> None:
+    def record(self, lineage: SnapshotLineage | None) -> None:
         self.lineage, file = lineage, NodeFiles(self._shm).lineage()
         if lineage is not None:
             with contextlib.suppress(OSError):
-                write_whole(file, json.dumps(asdict(_Label(self._node_name, lineage))).encode())
+                write_atomically(file, json.dumps(asdict(_LineageRecord(self._node_name, lineage))).encode())
                 return
         remove_own(file)  # no attempt inherits a folder without it
 
-    def _read_lineage(self, folder: Path) -> Lineage | None:
+    def _read_lineage(self, folder: Path) -> SnapshotLineage | None:
         try:
-            label: _Label = read_rank_json(NodeFiles(folder).lineage(), _Label)
+            label: _LineageRecord = read_rank_json(NodeFiles(folder).lineage(), _LineageRecord)
         except (OSError, ValueError):
             return None
         return label.lineage if _identify(label.node_name) == _identify(self._node_name) else None
@@ -104,7 +104,7 @@ def _is_before(folder: Path, attempt: int) -> bool:
     return number.isdecimal() and int(number) < attempt
 
 
-def _reduce_to_state(folder: Path, lineage: Lineage) -> None:
+def _reduce_to_state(folder: Path, lineage: SnapshotLineage) -> None:
     """Remove all that concerns only the old processes, and all links and pipes. Raises OSError."""
     files, received = NodeFiles(folder), read_backups(folder, lineage.generation[1])
     state = (files.snapshot("*", "*"), files.parity("*", "*"), files.sketch("*", "*"), files.finished_stage("*"))
@@ -115,4 +115,4 @@ def _reduce_to_state(folder: Path, lineage: Lineage) -> None:
             remove_own(path)
     with contextlib.suppress(OSError):  # shared memory is full
         for header, data in received:
-            keep_own(folder, header, data)
+            store_local_state(folder, header, data)

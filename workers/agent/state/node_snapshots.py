@@ -3,35 +3,35 @@
 from __future__ import annotations
 
 from keepstep.protocol.report import Source
-from keepstep.snapshot.formats.slots import discard_newer, pin
+from keepstep.snapshot.formats.slots import discard_newer, pin_snapshots
 from workers.agent.node_context import NodeContext
-from workers.agent.state.inheritance import Inheritance
-from workers.agent.state.redundancy import Redundancy
+from workers.agent.state.inheritance import SnapshotInheritance
+from workers.agent.state.redundancy import RedundancyManager
 from workers.agent.state.share_writer import ShareWriter
 from workers.agent.state.snapshot_survey import SnapshotSurvey
-from workers.agent.state.staging import Staging
+from workers.agent.state.staging import CheckpointStager
 from workers.agent.state.state_fetch import StateFetch
 from workers.contract.agent_messages import LaunchOrder
-from workers.replication.copies import drop_other_lineups, keep_for
-from workers.replication.inbox import Inbox
-from workers.replication.parity import Parity
+from workers.replication.copies import drop_reassigned_copies, prune_copies
+from workers.replication.inbox import SnapshotInbox
+from workers.replication.parity import ParityWriter
 from workers.replication.parity_rebuild import serve_parity
-from workers.replication.peer_server import Port
-from workers.replication.resize_shares import Relay, serve_pieces
+from workers.replication.peer_server import PeerServer
+from workers.replication.resize_shares import PieceRelay, serve_pieces
 from workers.replication.rounds import serve_rounds
 from workers.replication.sketches import serve_sketches
-from workers.replication.sources import MemorySource, serve
+from workers.replication.sources import MemorySource, serve_snapshots
 from workers.replication.stripes import serve_stripes
 
 
 class NodeSnapshots:
     """Lists a node's snapshots, serves them to other nodes, and gets them ready for a restore."""
 
-    def __init__(self, context: NodeContext, inheritance: Inheritance, inbox: Inbox, redundancy: Redundancy) -> None:
+    def __init__(self, context: NodeContext, inheritance: SnapshotInheritance, inbox: SnapshotInbox, redundancy: RedundancyManager) -> None:
         self._context = context
         self._inbox = inbox
-        self._parity = Parity(context.shm)  # each launch makes a new one
-        self._relay: Relay | None = None  # of a generation that resizes
+        self._parity = ParityWriter(context.shm)  # each launch makes a new one
+        self._relay: PieceRelay | None = None  # of a generation that resizes
         self.inheritance = inheritance
         self.redundancy = redundancy
         self.reset_for_lineup()
@@ -42,14 +42,14 @@ class NodeSnapshots:
         spec = context.spec
         ranks = context.training_ranks
         self.survey = SnapshotSurvey(context.shm, ranks, spec.world_size, spec.first_generation - 2)
-        self.staging = Staging(context.shm, ranks, spec.world_size, spec.timeouts.start_s, context.storage.reading)
+        self.staging = CheckpointStager(context.shm, ranks, spec.world_size, spec.timeouts.start_s, context.storage.reading)
         self.shares = ShareWriter(spec, context.index, context.shm, context.storage.require_mounted)
         self.fetch = StateFetch(context.shm, context.index, spec, context.notify_change)
 
-    def serve_peers(self, port: Port) -> None:
+    def serve_peers(self, port: PeerServer) -> None:
         """Answer the job's other nodes. A job on one node needs this too, when it moves."""
         shm = self._context.shm
-        serve(port, MemorySource(shm))
+        serve_snapshots(port, MemorySource(shm))
         serve_pieces(port, shm)
         serve_stripes(port, MemorySource(shm))
         serve_sketches(port, shm)
@@ -78,7 +78,7 @@ class NodeSnapshots:
             self.allow_restore(order)
         self._close_relay()
         if order.holders and order.restore.world_size:
-            self._relay = Relay(self._context.shm, order.holders, order.restore.world_size)
+            self._relay = PieceRelay(self._context.shm, order.holders, order.restore.world_size)
 
     def allow_restore(self, order: LaunchOrder) -> None:
         """Let the ranks restore. Every node has the state by now, so we remove the fallbacks."""
@@ -90,10 +90,10 @@ class NodeSnapshots:
 
         discard_newer(shm, ranks, restored)
         if restore.held_step is not None:
-            pin(shm, ranks, restore.held_step)
-        keep_for(shm, ranks, spec.world_size, restored or restore.step)
+            pin_snapshots(shm, ranks, restore.held_step)
+        prune_copies(shm, ranks, spec.world_size, restored or restore.step)
 
-        parity = Parity(shm, order.parity_group, spec.world_size, order.generation, restored)
+        parity = ParityWriter(shm, order.parity_group, spec.world_size, order.generation, restored)
         parity.take_over(self._parity, restored)
         self._parity = parity
         self.inheritance.begin(spec.attempt, order.generation, restored)
@@ -105,7 +105,7 @@ class NodeSnapshots:
     def drop_other_lineups(self) -> None:
         """Free the copies and the parity of earlier lineups. It blocks, so call it in a thread."""
         context = self._context
-        drop_other_lineups(context.shm, context.training_ranks, context.spec.world_size)
+        drop_reassigned_copies(context.shm, context.training_ranks, context.spec.world_size)
         self._parity.drop_other_sizes()
 
     def close(self) -> None:

@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import BinaryIO
 
 from keepstep.protocol.node_files import NodeFiles
-from workers.agent.state.inheritance import Inheritance
+from workers.agent.state.inheritance import SnapshotInheritance
 from workers.contract.names import JOB
 from workers.preparation.cache import FREE_SHARE
 from workers.system.file_rights import FileUser, file_rights_of
 from workers.system.private_files import claim_folder, is_own_folder, make_private
-from workers.system.unix_users import of_other_users, of_user
+from workers.system.unix_users import folder_of_user, list_user_folders
 
 CHUNK_BYTES = 64 << 20
 MAX_HOLE_BYTES = 4 << 30  # in all files of a user; the metrics of a rank have 8 MiB
@@ -52,7 +52,7 @@ class SnapshotParking:
 
     def list_in_memory(self) -> list[KeptFolder]:
         """Return the folders of all nodes that use this shared memory."""
-        roots = of_other_users(self._shm) | ({self._shm: os.geteuid()} if is_own_folder(self._shm) else {})
+        roots = list_user_folders(self._shm) | ({self._shm: os.geteuid()} if is_own_folder(self._shm) else {})
         found = []
         for root, uid in roots.items():
             with suppress(OSError), _rights_of(uid):
@@ -65,7 +65,7 @@ class SnapshotParking:
 
     def _is_of_this_node(self, folder: KeptFolder) -> bool:
         with _rights_of(folder.uid):
-            return Inheritance(folder.path, self._node_name).lineage is not None
+            return SnapshotInheritance(folder.path, self._node_name).lineage is not None
 
     def park(self, folder: KeptFolder, check_time: Callable[[], None]) -> None:
         """Copy a folder to disk. ``check_time`` is called often, and may raise to give up. Raises OSError."""
@@ -114,7 +114,7 @@ class SnapshotParking:
         make_private(self._shm)
         root = self._shm
         if folder.uid != os.geteuid():
-            root = of_user(self._shm, folder.uid)
+            root = folder_of_user(self._shm, folder.uid)
             claim_folder(root, folder.uid, FileUser.from_uid(folder.uid).gid)
             (self._shm / folder.path.name).mkdir(exist_ok=True)  # as ``record_group`` does, for the search for orphans
         else:

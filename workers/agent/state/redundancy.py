@@ -10,53 +10,53 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.round_files import RoundFiles
 from keepstep.reasons import EventReason
-from keepstep.snapshot.formats.slots import headers
+from keepstep.snapshot.formats.slots import iter_headers
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
 from workers.contract.agent_messages import CopyStatus, LaunchOrder
 from workers.contract.messages import RankReport, SafeSteps
 from workers.replication.copy_sender import CopySender
-from workers.replication.inbox import Inbox
+from workers.replication.inbox import SnapshotInbox
 from workers.replication.lifeline import open_lifeline
-from workers.replication.parity import Parity
-from workers.replication.rounds import Begin, Rounds, Seat
+from workers.replication.parity import ParityWriter
+from workers.replication.rounds import BeginRounds, RoundPosition, RoundRunner
 
 RECEIVING_S = 1.0  # with short steps, the inbox lags behind the slots even while all is well
 
 
-class Redundancy:
+class RedundancyManager:
     """Other threads may call ``changed``."""
 
-    def __init__(self, context: NodeContext, ranks: RankProcesses, inbox: Inbox, changed: Callable[[], object]) -> None:
+    def __init__(self, context: NodeContext, ranks: RankProcesses, inbox: SnapshotInbox, changed: Callable[[], object]) -> None:
         self._context = context
         self._ranks = ranks
         self._inbox = inbox
         self._changed = changed
-        self.rounds: Rounds | None = None
+        self.rounds: RoundRunner | None = None
         self._has_parity = False
         self._restored: int | None = None  # until a newer step is safe
-        self._seat: Seat | None = None  # while a generation runs
-        self._holder: InboxAddress | None = None
+        self._seat: RoundPosition | None = None  # while a generation runs
+        self._holder: PeerAddress | None = None
         self._lifeline = threading.Event()
         self._sender: CopySender | None = None
         self._copied_step = 0  # by the senders of earlier generations
         self._snapshot_bytes = 0  # of all ranks
 
-    def begin(self, order: LaunchOrder, restored: int, parity: Parity) -> None:
+    def begin(self, order: LaunchOrder, restored: int, parity: ParityWriter) -> None:
         """Call it before the ranks restore. ``restored``: the step in their slots, or 0. Raises OSError."""
         self.end()
         ranks, self._has_parity = self._ranks, bool(order.parity_group)
         self._restored = restored or None
         RoundFiles(self._context.shm).clear()
         stripes = len(order.parity_group)
-        seat = self._seat = Seat(
+        seat = self._seat = RoundPosition(
             order.generation, restored, self._context.training_ranks, self._context.spec.world_size, order.parent, order.children, stripes
         )
         if self._context.spec.processes > 1:
-            self.rounds = Rounds(self._context.shm, seat, parity if self._has_parity else None, ranks.finished_step, self._warn)
+            self.rounds = RoundRunner(self._context.shm, seat, parity if self._has_parity else None, ranks.finished_step, self._warn)
         self._copied_step = self._copied_step if self._copied_step <= restored else 0
         self._start_sender()
 
@@ -66,7 +66,7 @@ class Redundancy:
         self._end_sender()
         self.rounds = self._restored = self._seat = None
 
-    def send_copies(self, holder: InboxAddress | None, incarnation: str) -> None:
+    def send_copies(self, holder: PeerAddress | None, incarnation: str) -> None:
         if holder != self._holder:
             self._end_sender()
             self._holder, self._copied_step = holder, 0
@@ -92,13 +92,13 @@ class Redundancy:
     def _find_copied_step(self) -> int:
         return max(self._copied_step, self._sender.step if self._sender else 0)
 
-    def _start_own_rounds(self, seat: Seat) -> None:
+    def _start_own_rounds(self, seat: RoundPosition) -> None:
         """A single process needs rounds only if it overwrites its snapshots faster than they are sent."""
         if self.rounds is None and seat is self._seat:
             with contextlib.suppress(OSError):
                 seat = replace(seat, restored=self.safe_steps().in_memory or 0)
-                self.rounds = Rounds(self._context.shm, seat, None, self._ranks.finished_step, self._warn)
-                self.rounds.begin(Begin(seat.generation))
+                self.rounds = RoundRunner(self._context.shm, seat, None, self._ranks.finished_step, self._warn)
+                self.rounds.begin(BeginRounds(seat.generation))
 
     def has_outgrown_restore(self) -> bool:
         """Return True once, when a step after the restored one is safe. Then the snapshots of earlier lineups only fill the memory."""
@@ -125,7 +125,7 @@ class Redundancy:
         """Return what this node knows about the steps that a restart would find."""
         ranks, call = self._ranks, self.rounds.call if self.rounds else None
         finished = ranks.finished_step()
-        held = [{h.step: h.end for *_, h in headers(self._context.shm, [rank]) if h.complete} for rank in self._context.training_ranks]
+        held = [{h.step: h.end for *_, h in iter_headers(self._context.shm, [rank]) if h.complete} for rank in self._context.training_ranks]
         self._snapshot_bytes = sum(max(sizes.values(), default=0) for sizes in held)
         newest = min((max(steps, default=0) for steps in held), default=None)
         if call is None:

@@ -8,10 +8,10 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from workers.checkpoint.catalog import problem_of
-from workers.checkpoint.restore_check import try_share
-from workers.contract.agent_messages import RestoreTestResult, Unfit
-from workers.system.background import in_thread
+from workers.checkpoint.catalog import classify_read_error
+from workers.checkpoint.restore_check import try_restoring_share
+from workers.contract.agent_messages import RestoreRejection, RestoreTestResult
+from workers.system.background import run_in_thread
 
 TIMEOUT_S = 300
 
@@ -27,15 +27,15 @@ class RestoreTester:
             return None
         begun, abandoned = time.monotonic(), threading.Event()
         over = self._over = asyncio.get_running_loop().create_future()
-        reading = asyncio.create_task(in_thread(try_share, url, self._shm, step, ranks, world_size, abandoned))
+        reading = asyncio.create_task(run_in_thread(try_restoring_share, url, self._shm, step, ranks, world_size, abandoned))
         try:
             await asyncio.wait((reading, over), timeout=TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
             if over.done() or not reading.done():
                 return None
             return RestoreTestResult(time.monotonic() - begun, compared=reading.result())
         except Exception as error:  # storage libraries raise many types
-            problem = problem_of(error)
-            return RestoreTestResult(time.monotonic() - begun, problem.text, damaged=problem.why is Unfit.DAMAGED)
+            problem = classify_read_error(error)
+            return RestoreTestResult(time.monotonic() - begun, problem.text, damaged=problem.why is RestoreRejection.DAMAGED)
         finally:
             self._over = None
             abandoned.set()

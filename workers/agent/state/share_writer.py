@@ -15,18 +15,18 @@ from dataclasses import replace
 from pathlib import Path
 
 from keepstep.snapshot.formats.checkpoint_format import FOLDER, FileEntry, NodeShare, folder_name
-from keepstep.snapshot.formats.slots import headers
+from keepstep.snapshot.formats.slots import iter_headers
 from keepstep.state.tree import StateError
-from workers.agent.state.state_fetch import wanted_by
-from workers.checkpoint.catalog import verify
+from workers.agent.state.state_fetch import build_fetch_request
+from workers.checkpoint.catalog import verify_checkpoint
 from workers.checkpoint.sketches import store_sketches
 from workers.checkpoint.writer import write_share
-from workers.contract.agent_messages import CheckpointProblem, Fetch
+from workers.contract.agent_messages import CheckpointProblem, FetchPlan
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
 from workers.contract.orders import WriteShare
-from workers.replication.fetcher import Fetcher
-from workers.system.background import Calls, in_thread, start_thread
+from workers.replication.fetcher import SnapshotFetcher
+from workers.system.background import BoundedExecutor, run_in_thread, start_thread
 
 MAX_HANGING = 2  # abandoned writes that still wait for storage
 MAX_READING = 4  # read-backs at a time, those that hang included
@@ -59,7 +59,7 @@ class ShareWriter:
         self._spec, self._index, self._shm = spec, index, shm
         self._writing: ShareWrite | None = None
         self._late_sketches: asyncio.Task[None] | None = None
-        self._reads = Calls(MAX_READING)
+        self._reads = BoundedExecutor(MAX_READING)
         self.stuck: list[ShareWrite] = []  # abandoned, but still waiting for storage
 
     @property
@@ -79,7 +79,7 @@ class ShareWriter:
             url = self._spec.storage_url
             raise TimeoutError(f"{len(self.stuck)} earlier writes still wait for {url}; KeepStep retries when it responds")
         writing = self._writing = ShareWrite(order)
-        writing.work = asyncio.create_task(in_thread(self._write, writing))
+        writing.work = asyncio.create_task(run_in_thread(self._write, writing))
         return await self._wait_for(writing)
 
     async def _wait_for(self, writing: ShareWrite) -> list[NodeShare]:
@@ -106,7 +106,7 @@ class ShareWriter:
         url = f"{spec.storage_url}/{FOLDER}/{folder_name(order.step, spec.attempt, order.generation, order.is_base)}"
 
         async def store(stored: int) -> int:
-            return await in_thread(store_sketches, self._shm, url, order.step, ranks, stored, limit_s=SKETCH_WRITE_S)
+            return await run_in_thread(store_sketches, self._shm, url, order.step, ranks, stored, limit_s=SKETCH_WRITE_S)
 
         async def store_late(stored: int) -> None:
             with contextlib.suppress(Exception):
@@ -124,7 +124,7 @@ class ShareWriter:
         return await asyncio.wrap_future(self._reads.begin(self._verify, url, files))
 
     def _verify(self, url: str, files: Sequence[FileEntry]) -> CheckpointProblem | None:
-        problem = verify(url, files)
+        problem = verify_checkpoint(url, files)
         if problem is not None:
             self._require_mounted()  # or missing files would count as damage
         return problem
@@ -152,14 +152,14 @@ class ShareWriter:
 
     def _make_room(self, step: int) -> None:
         """Free this node's other steps, so that an absent node's snapshots fit. No rank will use them again."""
-        for *_, path, header in headers(self._shm, self._spec.ranks_on(self._index)):
+        for *_, path, header in iter_headers(self._shm, self._spec.ranks_on(self._index)):
             if header.step != step:
                 path.unlink(missing_ok=True)
 
-    def _fetch(self, writing: ShareWrite, fetches: Sequence[Fetch]) -> None:
+    def _fetch(self, writing: ShareWrite, fetches: Sequence[FetchPlan]) -> None:
         """Complete the snapshots in slots, all at once. It counts as progress, or a large rebuild would look like storage that hangs."""
-        fetcher = Fetcher(self._shm, lambda count: writing.report_progress(0, writing.progress.total_bytes + count))
-        wanted = (wanted_by(self._shm, self._index, writing.order.step, self._spec.world_size, fetch) for fetch in fetches)
+        fetcher = SnapshotFetcher(self._shm, lambda count: writing.report_progress(0, writing.progress.total_bytes + count))
+        wanted = (build_fetch_request(self._shm, self._index, writing.order.step, self._spec.world_size, fetch) for fetch in fetches)
         try:
             for call in [start_thread(fetcher.slot, each) for each in wanted]:
                 call.result()

@@ -14,10 +14,10 @@ from pathlib import Path
 from keepstep.protocol.replicas import RankDigests, group_ranks, read_digests
 from keepstep.protocol.verification import SketchHeader
 from keepstep.reasons import EventReason
-from keepstep.snapshot.formats.slots import Header, StoredSnapshot, holdings, pinned_steps, unpin
-from workers.contract.agent_messages import Copy, HeldParity
-from workers.replication.copies import copies, keep_own, set_aside
-from workers.replication.parity_file import held_parity
+from keepstep.snapshot.formats.slots import SlotHeader, StoredSnapshot, list_snapshots, pinned_steps, unpin_snapshots
+from workers.contract.agent_messages import HeldParity, SnapshotCopy
+from workers.replication.copies import convert_slots_to_copies, list_copies, store_local_state
+from workers.replication.parity_file import list_held_parity
 from workers.replication.replica_samples import ReplicaSamples
 from workers.replication.sketches import list_sketches
 from workers.system.private_files import is_own_folder
@@ -34,7 +34,7 @@ class SnapshotSurvey:
     world_size: int
     generation: int
     held: tuple[StoredSnapshot, ...] = ()
-    copies: tuple[Copy, ...] = ()
+    copies: tuple[SnapshotCopy, ...] = ()
     parity: tuple[HeldParity, ...] = ()
     sketches: tuple[SketchHeader, ...] = ()
     pinned: dict[int, int] = field(default_factory=dict)  # rank -> step
@@ -55,7 +55,7 @@ class SnapshotSurvey:
         before, self.pinned = self.pinned, {rank: step for rank, step in pins.items() if step is not None}
         return self.pinned != before
 
-    async def take(self, generation: int, saving: int | None, received: Sequence[tuple[Header, bytes]]) -> None:
+    async def take(self, generation: int, saving: int | None, received: Sequence[tuple[SlotHeader, bytes]]) -> None:
         """List the snapshots that ``generation`` left. Removes pins, except those of the step that is being saved.
 
         ``received``: the content of the inbox, which becomes copies."""
@@ -66,18 +66,18 @@ class SnapshotSurvey:
         found = await asyncio.to_thread(self._sort, received)
         for holding in found:
             if holding.pinned and holding.step != saving:
-                unpin(self.shm, self.ranks, holding.step)
-        self.pinned, self.held, self.copies, self.parity = {}, tuple(found), copies(self.shm), held_parity(self.shm)
+                unpin_snapshots(self.shm, self.ranks, holding.step)
+        self.pinned, self.held, self.copies, self.parity = {}, tuple(found), list_copies(self.shm), list_held_parity(self.shm)
         self.sketches = list_sketches(self.shm, self._list_ranks())
         self.samples = ReplicaSamples(self.shm, self._list_ranks())
         self.generation = generation
 
-    def _sort(self, received: Sequence[tuple[Header, bytes]]) -> list[StoredSnapshot]:
-        set_aside(self.shm, self.ranks, self.world_size)
+    def _sort(self, received: Sequence[tuple[SlotHeader, bytes]]) -> list[StoredSnapshot]:
+        convert_slots_to_copies(self.shm, self.ranks, self.world_size)
         with contextlib.suppress(OSError):  # shared memory is full or was removed
             for header, data in received:
-                keep_own(self.shm, header, data)
-        return holdings(self.shm, self.ranks, lambda header: header.end <= SMALL)
+                store_local_state(self.shm, header, data)
+        return list_snapshots(self.shm, self.ranks, lambda header: header.end <= SMALL)
 
     def damaged(self) -> list[tuple[int, EventReason, str]]:
         """Return (rank, reason, sentence) for each damaged snapshot."""

@@ -8,19 +8,19 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from keepstep.snapshot.formats.checkpoint_format import parse_base_name
-from workers.agent.storage_probe import Probe
-from workers.checkpoint.catalog import problem_of, stage, staged_name, unstage
+from workers.agent.storage_probe import StorageProbe
+from workers.checkpoint.catalog import classify_read_error, stage_checkpoint, staged_name, unstage_checkpoint
 from workers.checkpoint.sketches import deliver_sketches
-from workers.contract.agent_messages import CheckpointProblem, Unfit
-from workers.system.background import in_thread
+from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
+from workers.system.background import run_in_thread
 
 SKETCHES_S = 10.0  # then the ranks start without them
 
 
-class Staging:
+class CheckpointStager:
     """``answers``: checkpoint URL -> why it cannot be restored here, None if it is ready."""
 
-    def __init__(self, shm: Path, ranks: Sequence[int], world_size: int, limit_s: float, probe: Probe) -> None:
+    def __init__(self, shm: Path, ranks: Sequence[int], world_size: int, limit_s: float, probe: StorageProbe) -> None:
         self._probe = probe
         self._shm, self._ranks, self._world_size, self._limit_s = shm, ranks, world_size, limit_s
         self._in_progress: set[str] = set()
@@ -29,7 +29,7 @@ class Staging:
     async def load(self, url: str) -> bool:
         """Read and verify what the ranks need. Tries again if storage failed before. Returns False if there was nothing to do."""
         known = self.answers.get(url)
-        if known is not None and known.why is Unfit.UNREADABLE:
+        if known is not None and known.why is RestoreRejection.UNREADABLE:
             del self.answers[url]
         if url in self.answers or url in self._in_progress:
             return False
@@ -38,19 +38,19 @@ class Staging:
         try:
             await self._free([other for other in self.answers if parse_base_name(other)])  # it was given up, and takes memory
             await self._deliver_sketches(url)
-            problem = await in_thread(stage, *arguments, limit_s=self._limit_s)
-            if problem is not None and problem.why is Unfit.DAMAGED and not await self._probe.passes():
-                problem = CheckpointProblem(Unfit.UNREADABLE, str(self._probe.problem))
+            problem = await run_in_thread(stage_checkpoint, *arguments, limit_s=self._limit_s)
+            if problem is not None and problem.why is RestoreRejection.DAMAGED and not await self._probe.passes():
+                problem = CheckpointProblem(RestoreRejection.UNREADABLE, str(self._probe.problem))
             self.answers[url] = problem
         except TimeoutError as error:
-            self.answers[url] = problem_of(error)
+            self.answers[url] = classify_read_error(error)
         finally:
             self._in_progress.discard(url)
         return True
 
     async def _deliver_sketches(self, url: str) -> None:
         with contextlib.suppress(Exception):  # a rank without a sketch says so in its verdict
-            await in_thread(deliver_sketches, url, self._shm, self._ranks, limit_s=min(SKETCHES_S, self._limit_s))
+            await run_in_thread(deliver_sketches, url, self._shm, self._ranks, limit_s=min(SKETCHES_S, self._limit_s))
 
     async def clear(self) -> None:
         """Free the memory after the ranks have restored."""
@@ -59,4 +59,4 @@ class Staging:
     async def _free(self, urls: Sequence[str]) -> None:
         for url in urls:
             self.answers.pop(url, None)  # first, so that no restart counts on it any more
-            await asyncio.to_thread(unstage, self._shm, staged_name(url))
+            await asyncio.to_thread(unstage_checkpoint, self._shm, staged_name(url))

@@ -13,13 +13,13 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.state.tree import StateError
-from workers.contract.agent_messages import Fetch, FetchStatus, Holder, OwnSource, Rebuild, RestoreOrder
+from workers.contract.agent_messages import FetchPlan, FetchStatus, LocalStateSource, RebuildPlan, RestoreOrder, SnapshotHolder
 from workers.contract.group_spec import GroupSpec
-from workers.replication.fetcher import Fetcher, Wanted
+from workers.replication.fetcher import FetchRequest, SnapshotFetcher
 from workers.replication.parity_rebuild import ParitySource
 from workers.replication.sketches import ReadSketch, fetch_sketch
-from workers.replication.sources import MemorySource, PeerSource, Replica, Source
-from workers.system.background import in_thread
+from workers.replication.sources import MemorySource, PeerSource, ReplicaSource, SnapshotSource
+from workers.system.background import run_in_thread
 
 AT_ONCE = 16  # snapshots, each with a thread
 
@@ -30,9 +30,9 @@ class StateFetch:
     def __init__(self, shm: Path, index: int, spec: GroupSpec, changed: Callable[[], None]) -> None:
         self._shm, self._index, self._spec, self._changed = shm, index, spec, changed
         self.status: FetchStatus | None = None
-        self._fetcher = Fetcher(shm)
+        self._fetcher = SnapshotFetcher(shm)
         self._task: asyncio.Task[None] | None = None
-        self._fetches: Sequence[Fetch] | None = None
+        self._fetches: Sequence[FetchPlan] | None = None
 
     def hold_ranks(self) -> None:
         """Make the ranks that start next wait before they read their state."""
@@ -44,11 +44,11 @@ class StateFetch:
         NodeFiles(self._shm).restore_pending().unlink(missing_ok=True)
         self.status = None
 
-    def start(self, restore: RestoreOrder, fetches: Sequence[Fetch]) -> None:
+    def start(self, restore: RestoreOrder, fetches: Sequence[FetchPlan]) -> None:
         """Begin to fetch, unless that has ended or runs with the same sources."""
         if self.status == FetchStatus() and fetches != self._fetches:
             self.cancel()
-            self._fetcher, self._fetches = Fetcher(self._shm), fetches
+            self._fetcher, self._fetches = SnapshotFetcher(self._shm), fetches
             self._task = asyncio.create_task(self._fetch(self._fetcher, restore, fetches))
 
     def cancel(self) -> None:
@@ -58,12 +58,12 @@ class StateFetch:
             self._task.cancel()
         self._task = self._fetches = None
 
-    async def _fetch(self, fetcher: Fetcher, restore: RestoreOrder, fetches: Sequence[Fetch]) -> None:
+    async def _fetch(self, fetcher: SnapshotFetcher, restore: RestoreOrder, fetches: Sequence[FetchPlan]) -> None:
         places = asyncio.Semaphore(AT_ONCE)
 
         async def do(work: Callable[[], bool]) -> bool:
             async with places:
-                return await in_thread(work)
+                return await run_in_thread(work)
 
         try:
             from_peers = False
@@ -76,25 +76,29 @@ class StateFetch:
             self.status = FetchStatus(problem=str(error) if isinstance(error, StateError | OSError) else f"{type(error).__name__}: {error}")
         self._changed()
 
-    def _complete(self, fetcher: Fetcher, restore: RestoreOrder, fetch: Fetch) -> bool:
+    def _complete(self, fetcher: SnapshotFetcher, restore: RestoreOrder, fetch: FetchPlan) -> bool:
         """Complete a snapshot, and return whether that needed a source. After a resize, it is a copy of an old rank's."""
         step = restore.reached_step if fetch.is_newest else restore.step
         if restore.world_size is not None:
-            return fetcher.copy(wanted_by(self._shm, self._index, step, restore.world_size, fetch, whole=bool(fetch.shared)))
-        needed = fetcher.slot(wanted_by(self._shm, self._index, step, self._spec.world_size, fetch), is_older=step < restore.reached_step)
+            return fetcher.copy(build_fetch_request(self._shm, self._index, step, restore.world_size, fetch, whole=bool(fetch.shared)))
+        needed = fetcher.slot(
+            build_fetch_request(self._shm, self._index, step, self._spec.world_size, fetch), is_older=step < restore.reached_step
+        )
         if needed and restore.held_step is not None and not fetch.is_newest:
-            fetch_sketch(self._shm, ReadSketch(fetch.rank, step), [source.port for source in fetch.own if isinstance(source, Holder)])
+            fetch_sketch(
+                self._shm, ReadSketch(fetch.rank, step), [source.port for source in fetch.own if isinstance(source, SnapshotHolder)]
+            )
         return needed
 
 
-def wanted_by(shm: Path, index: int, step: int, world_size: int, fetch: Fetch, whole: bool = True) -> Wanted:
+def build_fetch_request(shm: Path, index: int, step: int, world_size: int, fetch: FetchPlan, whole: bool = True) -> FetchRequest:
     """Return the snapshot of ``fetch`` with its sources, as the node ``index`` reaches them."""
 
-    def source(named: OwnSource) -> Source:
+    def source(named: LocalStateSource) -> SnapshotSource:
         match named:
-            case Holder(node, rank, port):
-                return Replica(MemorySource(shm) if node == index else PeerSource(port), rank)
-            case Rebuild(holders, others):
+            case SnapshotHolder(node, rank, port):
+                return ReplicaSource(MemorySource(shm) if node == index else PeerSource(port), rank)
+            case RebuildPlan(holders, others):
                 return ParitySource(holders, dict(others))
 
-    return Wanted(step, world_size, fetch.rank, [*map(source, fetch.own)], [*map(source, fetch.shared)] if whole else None)
+    return FetchRequest(step, world_size, fetch.rank, [*map(source, fetch.own)], [*map(source, fetch.shared)] if whole else None)

@@ -13,11 +13,11 @@ import xxhash
 
 MB = 1 << 20
 SIDE = 512
-PRODUCT_HASH = "4049feb13b2bb3c4"  # of the square of ``factor``, computed with integers
-Result = dict[str, Any]  # message, and maybe gb_per_s or status
+PRODUCT_HASH = "4049feb13b2bb3c4"  # of the square of ``make_test_matrix``, computed with integers
+CheckOutput = dict[str, Any]  # message, and maybe gb_per_s or status
 
 
-class CheckFailed(Exception):
+class CheckFailedError(Exception):
     """The node did something wrong."""
 
 
@@ -42,14 +42,14 @@ class CheckOptions:
             data = bytearray(data)
             data[0] ^= 1
         if hash_data(data) != expected_hash:
-            raise CheckFailed(problem)
+            raise CheckFailedError(problem)
 
 
 def hash_data(data: Any) -> str:
     return xxhash.xxh3_64_hexdigest(data)
 
 
-def factor() -> Any:
+def make_test_matrix() -> Any:
     """Return a matrix of integers from -2 to 1. Its square is exact in any order of sums, even with 16-bit floats."""
     noise = np.frombuffer(shake_128(b"keepstep").digest(SIDE * SIDE), np.uint8)
     return (noise % 4).astype(np.float32).reshape(SIDE, SIDE) - 2

@@ -17,22 +17,22 @@ from typing import Any
 import numpy as np
 
 from keepstep.launcher.launcher import launcher_arguments
-from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Ready, decode, encode
+from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Ready, decode_message, encode_message
 from workers.contract.health import CheckStatus
-from workers.health.checks.known_results import MB, CheckFailed, CheckOptions, Result, factor, hash_data, verify_product
+from workers.health.checks.known_results import MB, CheckFailedError, CheckOptions, CheckOutput, hash_data, make_test_matrix, verify_product
 from workers.preparation.runtime import NODE_RUNTIME
 from workers.storage.folders import local_path, open_folder
 from workers.system.private_files import make_private
 from workers.system.processes import SHM, TMP
 
 
-def launch(options: CheckOptions) -> Result:
+def check_launch(options: CheckOptions) -> CheckOutput:
     """Start a launcher as an agent does."""
     for root in (SHM, TMP):
         make_private(root)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs, tempfile.TemporaryFile(dir=SHM) as config, tempfile.TemporaryFile(dir=TMP) as log:
-        config.write(encode(LauncherConfig("plain", ["true"], str(TMP), str(SHM)))[options.corrupt :])
+        config.write(encode_message(LauncherConfig("plain", ["true"], str(TMP), str(SHM)))[options.corrupt :])
         config.flush()
         command = NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), Path(f"/proc/self/fd/{config.fileno()}")))
         ours.shutdown(socket.SHUT_WR)  # no orders follow, so it exits when it is ready
@@ -42,24 +42,24 @@ def launch(options: CheckOptions) -> Result:
         if not (ready := ours.recv(MESSAGE_BYTES)):
             log.seek(0)
             last_line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
-            raise CheckFailed(f"the launcher exited with code {code}: {last_line or 'no output'}")
-    if problem := decode(ready, Ready).problem:
-        raise CheckFailed(problem)
+            raise CheckFailedError(f"the launcher exited with code {code}: {last_line or 'no output'}")
+    if problem := decode_message(ready, Ready).problem:
+        raise CheckFailedError(problem)
     return {"message": "a launcher starts"}
 
 
-def matrix(options: CheckOptions) -> Result:
+def check_matrix(options: CheckOptions) -> CheckOutput:
     def multiply(values: Any) -> None:
         for _ in options.rounds():
             verify_product(options, values @ values, "the CPU")
 
     cores = len(os.sched_getaffinity(0)) if options.load_s else 1
     with ThreadPoolExecutor(cores) as pool:
-        list(pool.map(multiply, [factor()] * cores))
+        list(pool.map(multiply, [make_test_matrix()] * cores))
     return {"message": "the CPU multiplies correctly"}
 
 
-def memory(options: CheckOptions) -> Result:
+def check_memory(options: CheckOptions) -> CheckOutput:
     size_mb = 256 if options.load_s else 16
     source = np.random.default_rng().bit_generator.random_raw(size_mb * MB // 8)
     expected, copy = hash_data(source), np.ones_like(source)  # ones: page faults must not count as copying
@@ -70,7 +70,7 @@ def memory(options: CheckOptions) -> Result:
     return {"message": f"copied {size_mb} MB", "gb_per_s": size_mb * MB / seconds / 1e9}
 
 
-def _write_and_read(options: CheckOptions, folder: Path) -> Result:
+def _write_and_read(options: CheckOptions, folder: Path) -> CheckOutput:
     size_mb = 32 if options.load_s else 1
     data = os.urandom(size_mb * MB)
     try:
@@ -85,16 +85,16 @@ def _write_and_read(options: CheckOptions, folder: Path) -> Result:
             file.seek(0)
             options.verify(file.read(), hash_data(data), f"{folder.parent} returned other data than we wrote")
     except OSError as error:
-        raise CheckFailed(f"cannot write {size_mb} MB to {folder}: {error.strerror or error}") from None
+        raise CheckFailedError(f"cannot write {size_mb} MB to {folder}: {error.strerror or error}") from None
     return {"message": f"wrote {size_mb} MB to {folder.parent}", "gb_per_s": len(data) / seconds / 1e9}
 
 
-def storage(options: CheckOptions) -> Result:
+def check_storage_io(options: CheckOptions) -> CheckOutput:
     if not options.storage:
         return {"status": CheckStatus.SKIPPED, "message": "there is no storage"}
     path = local_path(options.storage)
     if path is not None and not path.is_dir():  # writing would create it on the node's own disk
-        raise CheckFailed(f"{path} does not exist on this node; mount the storage there")
+        raise CheckFailedError(f"{path} does not exist on this node; mount the storage there")
     name, data = f"check-{uuid.uuid4().hex}", os.urandom(MB)
     try:
         folder = open_folder(options.storage)
@@ -105,14 +105,14 @@ def storage(options: CheckOptions) -> Result:
             folder.remove(name)
     except Exception as error:  # each kind of storage has its own errors
         if path is not None:
-            raise CheckFailed(f"cannot use {options.storage}: {error}") from None
+            raise CheckFailedError(f"cannot use {options.storage}: {error}") from None
         # Jobs may bring the credentials that the node lacks.
         return {"status": CheckStatus.SKIPPED, "message": f"the node itself cannot use {options.storage}: {type(error).__name__}"}
     options.verify(back, hash_data(data), f"{options.storage} returned other data than we wrote")
     return {"message": f"wrote 1 MB to {options.storage} and read it back"}
 
 
-def gpu(options: CheckOptions) -> Result:
+def check_gpu(options: CheckOptions) -> CheckOutput:
     if not options.gpus or find_spec("torch") is None:
         return {"status": CheckStatus.SKIPPED, "message": "PyTorch is not installed" if options.gpus else "there is no idle GPU"}
     from workers.health.checks.torch_checks import check_gpus
@@ -120,16 +120,16 @@ def gpu(options: CheckOptions) -> Result:
     return check_gpus(options)
 
 
-FUNCTIONS: dict[str, Callable[[CheckOptions], Result]] = {
-    "launch": launch,
-    "matrix": matrix,
-    "memory": memory,
+FUNCTIONS: dict[str, Callable[[CheckOptions], CheckOutput]] = {
+    "launch": check_launch,
+    "matrix": check_matrix,
+    "memory": check_memory,
     "disk": lambda options: _write_and_read(options, TMP),
     "shared_memory": lambda options: _write_and_read(options, SHM),
-    "storage": storage,
-    "gpu": gpu,
+    "storage": check_storage_io,
+    "gpu": check_gpu,
 }
 
 
-def run(name: str, *options: Any) -> Result:
+def run(name: str, *options: Any) -> CheckOutput:
     return FUNCTIONS[name](CheckOptions(*options))

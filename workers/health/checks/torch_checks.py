@@ -14,11 +14,11 @@ import torch
 import torch.distributed as dist
 
 from keepstep.accelerators.nccl_config import configures_interface
-from keepstep.accelerators.vendors import NVIDIA, VENDORS, node_vendor
-from keepstep.protocol.peer_address import family_of
+from keepstep.accelerators.vendors import NVIDIA, VENDORS, detect_vendor
+from keepstep.protocol.peer_address import address_family
 from workers.contract.health import CheckStatus
-from workers.health.checks.known_results import MB, CheckFailed, CheckOptions, Result, factor, verify_product
-from workers.network.interfaces import interface_of
+from workers.health.checks.known_results import MB, CheckFailedError, CheckOptions, CheckOutput, make_test_matrix, verify_product
+from workers.network.interfaces import find_interface
 
 BATCH = 256  # products at once, of 1 MB each; enough to fill all cores of a GPU
 REPEATS = 5
@@ -32,7 +32,7 @@ NOT_A_FAULT = {
 }
 
 
-def excused(error: Exception) -> Result:
+def excuse_gpu_error(error: Exception) -> CheckOutput:
     """Return a result if PyTorch does not suit the GPU, or another program uses it. Raise any other error again."""
     for words, status in NOT_A_FAULT.items():
         if words in str(error):
@@ -42,7 +42,7 @@ def excused(error: Exception) -> Result:
 
 def _accelerator() -> str | None:
     """Return the type of device that PyTorch is built for; None if that is the CPU, or another vendor's GPU than the node has."""
-    kind, ours = torch.accelerator.current_accelerator(), node_vendor() or NVIDIA
+    kind, ours = torch.accelerator.current_accelerator(), detect_vendor() or NVIDIA
     foreign = any(getattr(torch.version, vendor.build, None) for vendor in VENDORS if vendor.probe != ours.probe)
     return None if kind is None or foreign else str(kind.type)
 
@@ -51,43 +51,45 @@ def _name(device: torch.device) -> str:
     """Return the name that the operator knows: the number of a device counts only the visible ones."""
     if device.type == "cpu":
         return "the CPU"
-    name = os.environ[(node_vendor() or NVIDIA).visible].split(",")[device.index]
+    name = os.environ[(detect_vendor() or NVIDIA).visible].split(",")[device.index]
     return f"GPU {name}" if name.isdigit() else name
 
 
-def check_gpus(options: CheckOptions) -> Result:
+def check_gpus(options: CheckOptions) -> CheckOutput:
     """Exercise all GPUs at the same time, which also tests power supply and cooling."""
     if (kind := _accelerator()) is None:
         return WRONG_BUILD
     try:
         with ThreadPoolExecutor(options.gpus) as pool:
-            speeds = list(pool.map(partial(exercise, options, batch=BATCH), [f"{kind}:{index}" for index in range(options.gpus)]))
+            speeds = list(pool.map(partial(exercise_device, options, batch=BATCH), [f"{kind}:{index}" for index in range(options.gpus)]))
     except RuntimeError as error:
-        return excused(error)
+        return excuse_gpu_error(error)
     return {"message": f"every idle GPU ({options.gpus}) multiplies correctly, and copies memory", "gb_per_s": min(speeds)}
 
 
-def exercise(options: CheckOptions, device: str, batch: int) -> float:
+def exercise_device(options: CheckOptions, device: str, batch: int) -> float:
     """Multiply and copy on one device. Return its copy speed in GB/s. Raises CheckFailed."""
     name = _name(torch.device(device))
-    values = torch.from_numpy(factor()).to(device).repeat(batch, 1, 1)
+    values = torch.from_numpy(make_test_matrix()).to(device).repeat(batch, 1, 1)
     for _ in options.rounds():
         for typed in (values, values.half()):  # 16-bit floats use the tensor cores
             products = typed @ typed
             verify_product(options, products[0].float().cpu().numpy(), name)
             if not (products == products[0]).all():
-                raise CheckFailed(f"{name} computed different results for the same matrix product")
+                raise CheckFailedError(f"{name} computed different results for the same matrix product")
     copy = torch.zeros_like(values)
     began = _when_ready(copy)
     for _repeat in range(REPEATS):
         copy.copy_(values)
     seconds = _when_ready(copy) - began
     if not torch.equal(copy, values):
-        raise CheckFailed(f"data changed while it was copied in the memory of {name}")
+        raise CheckFailedError(f"data changed while it was copied in the memory of {name}")
     return float(REPEATS * values.nbytes / seconds / 1e9)
 
 
-def all_reduce(meeting: tuple[str, int], rank: int, size: int, address: str, gpu: int | None, timeout_s: float, corrupt: bool) -> Result:
+def all_reduce(
+    meeting: tuple[str, int], rank: int, size: int, address: str, gpu: int | None, timeout_s: float, corrupt: bool
+) -> CheckOutput:
     """Be one rank of an all-reduce. ``meeting``: host and port of rank 0. ``address``: this node's. ``gpu``: None for the CPU."""
     on_gpu, kind = gpu is not None, _accelerator()
     if on_gpu and kind is None:
@@ -98,7 +100,7 @@ def all_reduce(meeting: tuple[str, int], rank: int, size: int, address: str, gpu
             torch.accelerator.set_device_index(gpu)
         _when_ready(torch.ones(1, device=device))
     except RuntimeError as error:
-        return excused(error)
+        return excuse_gpu_error(error)
     _join(meeting, rank, size, address, device, timedelta(seconds=timeout_s))
     size_mb = GPU_MB if on_gpu else CPU_MB
     pattern = torch.arange(251.0).to(device).repeat(size_mb * MB // 4 // 251)  # a prime, so that a misplaced chunk shows
@@ -113,19 +115,19 @@ def all_reduce(meeting: tuple[str, int], rank: int, size: int, address: str, gpu
     dist.barrier()
     dist.destroy_process_group()
     if not right:
-        raise CheckFailed("the all-reduce returned a wrong sum")
+        raise CheckFailedError("the all-reduce returned a wrong sum")
     bus_bytes = size_mb * MB * 2 * (size - 1) / size  # "bus bandwidth", as NVIDIA's nccl-tests define it
     return {"message": f"{size} {'GPUs' if on_gpu else 'processes'} summed {size_mb} MB", "gb_per_s": bus_bytes / min(seconds) / 1e9}
 
 
 def _join(meeting: tuple[str, int], rank: int, size: int, address: str, device: str, timeout: timedelta) -> None:
-    if interface := interface_of(address):
+    if interface := find_interface(address):
         os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
         if not configures_interface(os.environ):
             os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
     host, port = meeting
     # By default, torch listens on every address.
-    listener = socket.create_server((host, port), family=family_of(host)).detach() if rank == 0 else None
+    listener = socket.create_server((host, port), family=address_family(host)).detach() if rank == 0 else None
     store = dist.TCPStore(host, port, size, is_master=rank == 0, timeout=timeout, master_listen_fd=listener)
     dist.init_process_group(dist.get_default_backend_for_device(device), store=store, rank=rank, world_size=size, timeout=timeout)
 

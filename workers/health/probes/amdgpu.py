@@ -17,7 +17,7 @@ UNREADABLE = (OSError, ValueError, LookupError)  # no model has all files, and t
 
 
 @dataclass(frozen=True)
-class Gpu:
+class AmdGpu:
     """``id`` and ``properties``: from the topology in KFD."""
 
     root: Path
@@ -39,12 +39,12 @@ class Gpu:
         return int(self.text(name))
 
 
-def _gpus(root: Path) -> list[Gpu]:
+def _gpus(root: Path) -> list[AmdGpu]:
     """Return the GPUs that this process may use, in the order in which HIP numbers them. Raises OSError."""
     found = []
     for node in sorted((root / KFD / "topology/nodes").iterdir(), key=lambda node: int(node.name)):
         with suppress(PermissionError):  # the GPU of another container
-            gpu = Gpu(root, int((node / "gpu_id").read_text()), _table(node / "properties"))
+            gpu = AmdGpu(root, int((node / "gpu_id").read_text()), _table(node / "properties"))
             if gpu.id and (root / f"dev/dri/renderD{gpu.properties['drm_render_minor']}").exists():  # a CPU has the id 0
                 found.append(gpu)
     if (shown := os.environ.get("ROCR_VISIBLE_DEVICES")) is None:  # of the layer below HIP
@@ -56,12 +56,12 @@ def _table(file: Path) -> dict[str, int]:
     return {name.rstrip(":"): int(value) for name, value in map(str.split, file.read_text().splitlines())}
 
 
-def _pci(gpu: Gpu) -> str:
+def _pci(gpu: AmdGpu) -> str:
     bus, slot = divmod(gpu.properties["location_id"] >> 3, 32)
     return f"{gpu.properties.get('domain', 0):04x}:{bus:02x}:{slot:02x}"
 
 
-def _processes(gpu: Gpu) -> dict[int, int]:
+def _processes(gpu: AmdGpu) -> dict[int, int]:
     """Return the bytes of each process. Every process has a file for every GPU, also for those that it does not use."""
     found = {}
     for file in (gpu.root / KFD / "proc").glob(f"*/vram_{gpu.id}"):
@@ -70,36 +70,36 @@ def _processes(gpu: Gpu) -> dict[int, int]:
     return {pid: size for pid, size in found.items() if size}
 
 
-def _sensors(gpu: Gpu, *patterns: str) -> list[Path]:
+def _sensors(gpu: AmdGpu, *patterns: str) -> list[Path]:
     return [file for pattern in patterns for file in sorted(gpu.device.glob(f"hwmon/*/{pattern}"))]
 
 
-def _temperature_margin(gpu: Gpu) -> int:
+def _temperature_margin(gpu: AmdGpu) -> int:
     """Return the smallest distance of a sensor from its limit. Edge, junction and memory each have their own."""
     limits = {file.with_name(file.name.replace("crit", "input")): int(file.read_text()) for file in _sensors(gpu, "temp?_crit")}
     return min(limit - int(sensor.read_text()) for sensor, limit in limits.items() if limit > 0) // 1000
 
 
-def _ecc_uncorrected(gpu: Gpu) -> int:
+def _ecc_uncorrected(gpu: AmdGpu) -> int:
     """Add up all blocks of the chip. Newer models name their counters aca_<block>."""
     if not (files := [*gpu.device.glob("ras/*_err_count")] or [*gpu.device.glob("ras/aca_*")]):
         raise FileNotFoundError("the GPU has no ECC")
     return sum(_table(file)["ue"] for file in files)
 
 
-def _bad_pages(gpu: Gpu) -> list[str]:
+def _bad_pages(gpu: AmdGpu) -> list[str]:
     """Return the state of each: R for retired, P for pending, F for failed."""
     return [line[-1] for line in gpu.text("ras/gpu_vram_bad_pages").splitlines()]
 
 
-def _partitioned(gpu: Gpu) -> bool:
+def _is_partitioned(gpu: AmdGpu) -> bool:
     """Only the first partition of a GPU has the files of the PCI device, and they describe all partitions together."""
     with suppress(OSError):
         return gpu.text("current_compute_partition") not in ("SPX", "UNKNOWN")
     return not (gpu.device / "config").exists()
 
 
-QUERIES: dict[str, Callable[[Gpu], Any]] = {
+QUERIES: dict[str, Callable[[AmdGpu], Any]] = {
     "pci": _pci,
     "uuid": lambda gpu: gpu.uuid,
     "name": lambda gpu: gpu.text("product_name"),
@@ -114,18 +114,18 @@ QUERIES: dict[str, Callable[[Gpu], Any]] = {
     "retirement_pending": lambda gpu: "P" in _bad_pages(gpu),
     "pcie_lanes": lambda gpu: gpu.number("current_link_width"),
     "pcie_replays": lambda gpu: gpu.number("pcie_replay_count"),
-    "mig": _partitioned,
+    "mig": _is_partitioned,
 }
 
 
-def _is_silent(gpu: Gpu) -> bool:
+def _is_silent(gpu: AmdGpu) -> bool:
     """A PCI device that does not answer reads as all ones. A virtual function has them only in its first four bytes."""
     with suppress(OSError), open(gpu.device / "config", "rb", buffering=0) as config:
         return config.read(12) == b"\xff" * 12
     return False
 
 
-def _read_gpu(gpu: Gpu) -> dict[str, Any]:
+def _read_gpu(gpu: AmdGpu) -> dict[str, Any]:
     values = {}
     for name, query in QUERIES.items():
         with suppress(*UNREADABLE):
@@ -133,7 +133,7 @@ def _read_gpu(gpu: Gpu) -> dict[str, Any]:
     return values
 
 
-class GpuProbe:
+class AmdGpuProbe:
     def __init__(self, root: str = "/") -> None:
         self._root = Path(root)
         self._silent: set[int] = set()
@@ -148,7 +148,7 @@ class GpuProbe:
         return {"driver": {"": {"gpus": len(gpus), "error": ""}}, "gpu": read}
 
 
-read_gpus = GpuProbe()
+read_gpus = AmdGpuProbe()
 
 
 def read_memory(root: str = "/") -> dict[str, Any]:
@@ -156,7 +156,7 @@ def read_memory(root: str = "/") -> dict[str, Any]:
     gpus = {}
     for index, gpu in enumerate(_gpus(Path(root))):
         with suppress(*UNREADABLE):
-            if not _partitioned(gpu):
+            if not _is_partitioned(gpu):
                 total, used = gpu.number("mem_info_vram_total"), gpu.number("mem_info_vram_used")
                 gpus[str(index)] = {"uuid": gpu.uuid, "total": total, "used": used, "processes": _processes(gpu)}
     return gpus

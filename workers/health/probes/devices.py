@@ -5,28 +5,28 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from keepstep.accelerators.vendors import node_vendor
-from workers.health.child_client import Probe
+from keepstep.accelerators.vendors import detect_vendor
+from workers.health.child_client import IsolatedProbe
 from workers.health.probes.kernel_log import KernelLog
-from workers.health.recording import Moment
-from workers.health.signals import PROBES, Reading
-from workers.health.tracking import LogLine, Poll
+from workers.health.recording import PlaybackState
+from workers.health.signals import PROBES, ProbeReading
+from workers.health.tracking import HealthPoll, KernelLogLine
 from workers.system.clock import seconds_since_boot
 from workers.system.processes import SHM, TMP
 
 WAIT_S = 1.0  # for each probe; a later answer counts for the next poll
 IDLE_MEMORY_PERCENT = 5  # in a container, NVML does not list the processes of other containers
-NO_GPUS: Reading = {"driver": {"": {"gpus": 0, "error": ""}}, "gpu": {}}
+NO_GPUS: ProbeReading = {"driver": {"": {"gpus": 0, "error": ""}}, "gpu": {}}
 
 
-class Device:
+class MonitoredDevice:
     """``latest``: the newest reading of each signal whose probe works."""
 
     def __init__(self, timeout_s: float) -> None:
-        self._probes = {name: Probe(timeout_s) for name in PROBES}
-        self.latest: Reading = {}
+        self._probes = {name: IsolatedProbe(timeout_s) for name in PROBES}
+        self.latest: ProbeReading = {}
 
-    def _read(self, calls: dict[str, tuple[Any, ...]], known: Reading) -> Reading:
+    def _read(self, calls: dict[str, tuple[Any, ...]], known: ProbeReading) -> ProbeReading:
         """Make one call in each of these probes. Return their readings, their own health, and what is ``known`` without them."""
         reading = dict(known)
         for name, call in calls.items():
@@ -54,23 +54,23 @@ class Device:
             probe.close()
 
 
-class RealDevice(Device):
+class RealDevice(MonitoredDevice):
     """This machine. ``storage``: URL or folder of the installation's storage."""
 
     def __init__(self, timeout_s: float, storage: str = "") -> None:
         super().__init__(timeout_s)
         self._log = KernelLog()
-        self._events = Probe(timeout_s)
+        self._events = IsolatedProbe(timeout_s)
         self._events_error: str | None = None  # None: not tried yet
         folder = storage.removeprefix("file://")
         shared = {folder: "storage"} if folder.startswith("/") else {}
         self._folders = shared | {str(SHM.parent): "shared_memory", str(TMP.parent): "temporary"}
 
-    def poll(self, now: float, clock_offset_s: float | None = None, release_gpus: bool = False) -> Poll:
+    def poll(self, now: float, clock_offset_s: float | None = None, release_gpus: bool = False) -> HealthPoll:
         calls: dict[str, tuple[Any, ...]] = {"host": ("probes.host.read_host",), "disks": ("probes.host.read_disks", self._folders)}
-        if vendor := node_vendor():
+        if vendor := detect_vendor():
             calls["gpus"] = (f"probes.{vendor.probe}.read_gpus", release_gpus)
-        clock: Reading = {} if clock_offset_s is None else {"clock": {"": {"offset_seconds": round(abs(clock_offset_s), 1)}}}
+        clock: ProbeReading = {} if clock_offset_s is None else {"clock": {"": {"offset_seconds": round(abs(clock_offset_s), 1)}}}
         reading = self._read(calls, clock if "gpus" in calls else clock | NO_GPUS)
         lines, error = self._lines()
         log = reading["probe"]["kernel log"] = {"name": "kernel", "error": error, "gpus_known": 0}
@@ -82,7 +82,7 @@ class RealDevice(Device):
         else:
             self._events.close()
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return Poll(now, boot_id, seconds_since_boot(), reading, self._unreadable, lines, xids)
+        return HealthPoll(now, boot_id, seconds_since_boot(), reading, self._unreadable, lines, xids)
 
     def _read_events(self, release_gpus: bool) -> list[str]:
         """Return the new XIDs from NVML's events. Their reader would block a reset, so it pauses while an idle node awaits its repair."""
@@ -105,7 +105,7 @@ class RealDevice(Device):
         disks = self.latest.get("disk", {}).values()
         return next((f"{disk['mount']} {'ro' if disk['read_only'] else 'rw'}" for disk in disks if "mount" in disk), "")
 
-    def _lines(self) -> tuple[list[LogLine] | None, str]:
+    def _lines(self) -> tuple[list[KernelLogLine] | None, str]:
         try:
             return self._log.read() if self._tried_gpus else None, ""
         except OSError as error:
@@ -117,11 +117,11 @@ class RealDevice(Device):
         self._events.close()
 
 
-class RecordedDevice(Device):
-    def poll(self, now: float, moment: Moment) -> Poll:
+class RecordedDevice(MonitoredDevice):
+    def poll(self, now: float, moment: PlaybackState) -> HealthPoll:
         calls = {
             name: ("child.play", {signal: moment.reading[signal] for signal in signals}, name in moment.hanging_probes)
             for name, signals in PROBES.items()
         }
         reading = self._read(calls, {"clock": moment.reading["clock"]})
-        return Poll(now, moment.boot_id, moment.uptime_s, reading, self._unreadable, moment.lines if self._tried_gpus else None)
+        return HealthPoll(now, moment.boot_id, moment.uptime_s, reading, self._unreadable, moment.lines if self._tried_gpus else None)

@@ -10,7 +10,7 @@ from glob import glob
 
 SCAN_INTERVAL_S = 60.0  # reading all processes at every poll would cost more than everything else
 KTHREADD = "2"  # some of the kernel's own threads always wait in state D
-Values = dict[str, object]
+HostValues = dict[str, object]
 
 
 class HostProbe:
@@ -22,18 +22,18 @@ class HostProbe:
         self._waiting: dict[tuple[str, str], float] = {}  # (process, its context switches): when we first saw it in state D
         self._scanned_at = -SCAN_INTERVAL_S
 
-    def __call__(self, now: float | None = None) -> dict[str, dict[str, Values]]:
+    def __call__(self, now: float | None = None) -> dict[str, dict[str, HostValues]]:
         memory = _fields(f"{self._root}/proc/meminfo")
         available, total = (int(memory[name].split()[0]) for name in ("MemAvailable", "MemTotal"))
         stuck = self._stuck(time.monotonic() if now is None else now)
         return {"host": {"": {"memory_percent": _percent(total - available, total), **self._cpu(), **stuck}}, "link": self._links()}
 
-    def _cpu(self) -> Values:
+    def _cpu(self) -> HostValues:
         before, self._ticks = self._ticks, [int(word) for word in _text(f"{self._root}/proc/stat").split(maxsplit=9)[1:9]]
         _, _, _, idle, iowait, _, _, steal = spent = [max(0, new - old) for new, old in zip(self._ticks, before, strict=True)]
         return {"cpu_percent": _percent(sum(spent) - idle - iowait, sum(spent)), "cpu_steal_percent": _percent(steal, sum(spent))}
 
-    def _stuck(self, now: float) -> Values:
+    def _stuck(self, now: float) -> HostValues:
         """Find the process that has waited longest in the kernel without running once. One that does much I/O runs in between."""
         if now - self._scanned_at >= SCAN_INTERVAL_S:
             waiting = []
@@ -45,8 +45,8 @@ class HostProbe:
         since, process = min(((since, key[0]) for key, since in self._waiting.items()), default=(self._scanned_at, ""))
         return {"stuck_seconds": round(self._scanned_at - since), "stuck_process": process}
 
-    def _links(self) -> dict[str, Values]:
-        links: dict[str, Values] = {}
+    def _links(self) -> dict[str, HostValues]:
+        links: dict[str, HostValues] = {}
         for card in map(os.path.dirname, glob(f"{self._root}/sys/class/net/*/device")):  # virtual interfaces have no device
             with suppress(OSError):
                 counters = _counters(card, errors="statistics/rx_errors", outages="carrier_down_count")
@@ -62,13 +62,16 @@ class HostProbe:
 read_host = HostProbe()
 
 
-def read_disks(folders: dict[str, str]) -> dict[str, dict[str, Values]]:
+def read_disks(folders: dict[str, str]) -> dict[str, dict[str, HostValues]]:
     """Read the file systems of ``folders``, which maps a path to its use. Leaves out folders that don't exist."""
     disks = {}
     for folder, use in folders.items():
         with suppress(FileNotFoundError):
             room = os.statvfs(folder)
-            values: Values = {"use": use, "read_only": bool(room.f_flag & os.ST_RDONLY) or (use == "temporary" and _refuses_files(folder))}
+            values: HostValues = {
+                "use": use,
+                "read_only": bool(room.f_flag & os.ST_RDONLY) or (use == "temporary" and _refuses_files(folder)),
+            }
             if use == "storage":
                 info = os.stat(folder)
                 values["mount"] = f"{info.st_dev}:{info.st_ino}"
@@ -87,8 +90,8 @@ def _refuses_files(folder: str) -> bool:
     return False
 
 
-def _counters(folder: str, **files: str) -> Values:
-    counters: Values = {}
+def _counters(folder: str, **files: str) -> HostValues:
+    counters: HostValues = {}
     for name, file in files.items():
         with suppress(OSError, ValueError):  # not every driver has every counter
             counters[name] = int(_text(f"{folder}/{file}"))

@@ -6,7 +6,7 @@ import os
 import re
 import time
 
-from workers.health.tracking import LogLine
+from workers.health.tracking import KernelLogLine
 
 RECORD_BYTES = 8192  # the kernel refuses a read that is too short for a record
 RECORDS_PER_POLL = 20_000
@@ -17,7 +17,7 @@ class KernelLog:
     def __init__(self) -> None:
         self._descriptor: int | None = None
 
-    def read(self) -> list[LogLine]:
+    def read(self) -> list[KernelLogLine]:
         """Return the lines since the last call; at first, all that the kernel still has. Raises OSError."""
         if self._descriptor is None:
             self._descriptor = os.open("/dev/kmsg", os.O_RDONLY | os.O_NONBLOCK)
@@ -31,7 +31,7 @@ class KernelLog:
                 break
             if not records[-1]:
                 raise OSError("/dev/kmsg is not the kernel's log")  # some containers put /dev/null there
-        return parse(b"".join(records), time.monotonic())
+        return parse_kmsg(b"".join(records), time.monotonic())
 
     def close(self) -> None:
         if self._descriptor is not None:
@@ -39,6 +39,6 @@ class KernelLog:
             self._descriptor = None
 
 
-def parse(records: bytes, now: float) -> list[LogLine]:
+def parse_kmsg(records: bytes, now: float) -> list[KernelLogLine]:
     """Return the lines in records of /dev/kmsg. ``now``: monotonic, like the kernel's timestamps."""
-    return [LogLine(int(number), now - int(at) / 1e6, text) for number, at, text in _RECORD.findall(records.decode(errors="replace"))]
+    return [KernelLogLine(int(number), now - int(at) / 1e6, text) for number, at, text in _RECORD.findall(records.decode(errors="replace"))]

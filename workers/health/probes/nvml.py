@@ -39,7 +39,7 @@ def _nvlinks(gpu: Any) -> int:
     return active
 
 
-def _filled(query: Callable[..., Any], gpu: Any, structure: Any) -> Any:
+def _fill_structure(query: Callable[..., Any], gpu: Any, structure: Any) -> Any:
     query(gpu, byref(structure))
     return structure
 
@@ -60,7 +60,7 @@ QUERIES: dict[str, Callable[[Any], Any]] = {
     "slowdown_bits": nv.nvmlDeviceGetCurrentClocksThrottleReasons,
     "ecc_uncorrected": lambda gpu: nv.nvmlDeviceGetTotalEccErrors(gpu, nv.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nv.NVML_VOLATILE_ECC),
     "sram_worn_out": lambda gpu: bool(
-        _filled(nv.nvmlDeviceGetSramEccErrorStatus, gpu, nv.c_nvmlEccSramErrorStatus_v1_t()).bThresholdExceeded
+        _fill_structure(nv.nvmlDeviceGetSramEccErrorStatus, gpu, nv.c_nvmlEccSramErrorStatus_v1_t()).bThresholdExceeded
     ),
     "remap_pending": lambda gpu: bool(nv.nvmlDeviceGetRemappedRows(gpu)[2]),
     "remap_failed": lambda gpu: bool(nv.nvmlDeviceGetRemappedRows(gpu)[3]),
@@ -71,11 +71,11 @@ QUERIES: dict[str, Callable[[Any], Any]] = {
     "nvlinks": _nvlinks,
     "mig": lambda gpu: nv.nvmlDeviceGetMigMode(gpu)[0] == nv.NVML_DEVICE_MIG_ENABLE,
     "exclusive": lambda gpu: nv.nvmlDeviceGetComputeMode(gpu) != nv.NVML_COMPUTEMODE_DEFAULT,
-    "fabric_state": lambda gpu: _filled(nv.nvmlDeviceGetGpuFabricInfo, gpu, nv.c_nvmlGpuFabricInfo_t()).state,
+    "fabric_state": lambda gpu: _fill_structure(nv.nvmlDeviceGetGpuFabricInfo, gpu, nv.c_nvmlGpuFabricInfo_t()).state,
 }
 
 
-class GpuProbe:
+class NvidiaGpuProbe:
     def __init__(self) -> None:
         self._open = False
 
@@ -97,7 +97,7 @@ class GpuProbe:
         return reading
 
 
-read_gpus = GpuProbe()
+read_gpus = NvidiaGpuProbe()
 
 
 def _read_gpu(index: int) -> dict[str, Any]:

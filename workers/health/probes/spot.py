@@ -20,10 +20,10 @@ POLL_S = 1.0
 GOOGLE_S = 30.0  # its notice names no time
 FIRMWARE = Path("/sys/class/dmi/id")
 AZURE_TAG = "7783-7084-3265-9085-8269-3286-77"  # tells Azure from other machines with Hyper-V
-Found = tuple[str, float] | None  # what the cloud does, and when, in Unix seconds
+SpotTermination = tuple[str, float] | None  # what the cloud does, and when, in Unix seconds
 
 
-def _aws(http: httpx.Client) -> Found:
+def _poll_aws(http: httpx.Client) -> SpotTermination:
     token = http.put("/latest/api/token", headers={"X-aws-ec2-metadata-token-ttl-seconds": "60"}).raise_for_status().text
     answer = http.get("/latest/meta-data/spot/instance-action", headers={"X-aws-ec2-metadata-token": token})
     if answer.status_code == httpx.codes.NOT_FOUND:
@@ -32,12 +32,12 @@ def _aws(http: httpx.Client) -> Found:
     return f"AWS will {notice['action']} this spot instance", datetime.fromisoformat(notice["time"]).timestamp()
 
 
-def _google(http: httpx.Client) -> Found:
+def _poll_google(http: httpx.Client) -> SpotTermination:
     answer = http.get("/computeMetadata/v1/instance/preempted", headers={"Metadata-Flavor": "Google"}).raise_for_status()
     return ("Google Cloud is preempting this machine", time.time() + GOOGLE_S - POLL_S) if answer.text.strip() == "TRUE" else None
 
 
-def _azure(http: httpx.Client) -> Found:
+def _poll_azure(http: httpx.Client) -> SpotTermination:
     def get(path: str) -> httpx.Response:
         return http.get(f"/metadata/{path}", headers={"Metadata": "true"}).raise_for_status()
 
@@ -50,10 +50,10 @@ def _azure(http: httpx.Client) -> Found:
     return ("Azure is evicting this machine", min(times)) if times else None
 
 
-CLOUDS: dict[str, Callable[[httpx.Client], Found]] = {"aws": _aws, "google": _google, "azure": _azure}
+CLOUDS: dict[str, Callable[[httpx.Client], SpotTermination]] = {"aws": _poll_aws, "google": _poll_google, "azure": _poll_azure}
 
 
-def detect(firmware: Path = FIRMWARE) -> str | None:
+def detect_cloud(firmware: Path = FIRMWARE) -> str | None:
     """Return the cloud that this machine is in. Asking its firmware needs no network."""
     text = ""
     for name in ("sys_vendor", "bios_version", "product_name", "chassis_asset_tag"):
@@ -67,9 +67,9 @@ class SpotWatcher:
     """Asks in a thread until ``close``. ``cloud``: a key of CLOUDS, "auto" or "none"."""
 
     def __init__(self, cloud: str, url: str) -> None:
-        self._found: Found = None
+        self._found: SpotTermination = None
         self._closed = threading.Event()
-        if ask := CLOUDS.get((detect() or "") if cloud == "auto" else cloud):
+        if ask := CLOUDS.get((detect_cloud() or "") if cloud == "auto" else cloud):
             threading.Thread(target=self._watch, args=(ask, url), name="spot", daemon=True).start()
 
     def notice(self) -> SpotNotice | None:
@@ -79,7 +79,7 @@ class SpotWatcher:
     def close(self) -> None:
         self._closed.set()
 
-    def _watch(self, ask: Callable[[httpx.Client], Found], url: str) -> None:
+    def _watch(self, ask: Callable[[httpx.Client], SpotTermination], url: str) -> None:
         has_failed = False
         with httpx.Client(base_url=url, timeout=5.0, trust_env=False, verify=False) as http:  # plain HTTP on a link-local address
             while not self._closed.is_set():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from workers.contract.agent_messages import CheckpointFound, Unfit
+from workers.contract.agent_messages import CatalogEntry, RestoreRejection
 from workers.policy.model.group import Group
 
 KEEP_AT_LEAST = 2
@@ -22,36 +22,36 @@ def count_older(group: Group, now: float) -> int:
     return OLDER[sum(now - at < FULL_S for at in group.checkpointing.full_at)]
 
 
-def to_prune(
-    group: Group, newest: str, found: Sequence[CheckpointFound], kept_steps: Collection[int] = (), older: int = OLDER[0]
+def plan_pruning(
+    group: Group, newest: str, found: Sequence[CatalogEntry], kept_steps: Collection[int] = (), older: int = OLDER[0]
 ) -> tuple[str, ...]:
     """Return the URLs to remove after ``newest`` was verified. ``found``: all in storage, newest first."""
     abandoned = [c.url for c in found if group.has_abandoned(c)]
     if newest in abandoned:
         return ()
     found = [c for c in found if not group.has_abandoned(c)]
-    damaged = group.stored.damaged | {c.url for c in found if c.problem is not None and c.problem.why is Unfit.DAMAGED}
+    damaged = group.stored.damaged | {c.url for c in found if c.problem is not None and c.problem.why is RestoreRejection.DAMAGED}
     restoring = None if group.generation.training or group.restore is None else group.restore.url  # training ranks no longer need it
     ways_back = _find_ways_back(group, [c for c in found if c.manifest and c.url not in damaged], older)
     in_use = {restoring, *ways_back, *_find_kept(found, {*kept_steps, group.stored.kept_step})}
-    removed = to_remove([c.url for c in found if c.manifest], group.spec.checkpoint.keep_last, {newest}, in_use, damaged)
+    removed = select_removable([c.url for c in found if c.manifest], group.spec.checkpoint.keep_last, {newest}, in_use, damaged)
     # Older folders without a manifest are left from an interrupted write or removal.
     behind = next((index for index, c in enumerate(found) if c.url == newest), len(found))
     return (*abandoned, *removed, *(c.url for c in found[behind:] if not c.manifest and c.url not in in_use))
 
 
-def _find_ways_back(group: Group, sound: Sequence[CheckpointFound], older: int) -> set[str]:
+def _find_ways_back(group: Group, sound: Sequence[CatalogEntry], older: int) -> set[str]:
     """Return the URLs that a rollback or the user may need. If all are ruined, they hold NaN on purpose."""
     good = [c for c in sound if not c.ruined] or sound
     last = max(KEEP_AT_LEAST, group.spec.checkpoint.keep_last)
-    kept = [*thin_out(good, last, older), *[c for c in good if c.finite and c.problem is None][:1]]
+    kept = [*thin_checkpoints(good, last, older), *[c for c in good if c.finite and c.problem is None][:1]]
     for step in group.protection.good_steps:
         kept += [c for c in good if c.step <= step][:1]
         kept += [c for c in sound if c.step <= step][:1]  # its NaN may have nothing to do with the alarm
     return {c.url for c in kept}
 
 
-def thin_out(newest_first: Sequence[CheckpointFound], last: int, older: int) -> list[CheckpointFound]:
+def thin_checkpoints(newest_first: Sequence[CatalogEntry], last: int, older: int) -> list[CatalogEntry]:
     """Return the ``last`` newest checkpoints and ``older`` more, whose distances from the newest grow by similar factors.
 
     It drops the one whose neighbors are closest, so each has time to grow old. Step 0 counts as the oldest neighbor."""
@@ -63,14 +63,14 @@ def thin_out(newest_first: Sequence[CheckpointFound], last: int, older: int) -> 
     return kept
 
 
-def _find_kept(newest_first: Sequence[CheckpointFound], steps: Collection[int | None]) -> list[str]:
+def _find_kept(newest_first: Sequence[CatalogEntry], steps: Collection[int | None]) -> list[str]:
     """Return at most two URLs. Of several checkpoints of one step, the oldest has the state from before the restart."""
     by_step = {c.step: c.url for c in newest_first if c.step in steps and c.manifest}
     urls = list(by_step.values())
     return urls[:1] + urls[-1:]
 
 
-def to_remove(
+def select_removable(
     newest_first: Sequence[str], keep_last: int, verified: Collection[str], in_use: Collection[str | None], damaged: Collection[str] = ()
 ) -> list[str]:
     """Return the URLs to remove, oldest first. ``verified``: read back without errors; ``damaged``: do not count towards ``keep_last``."""

@@ -10,14 +10,14 @@ from workers.contract.messages import RankReport, SaveProgress
 from workers.policy.checkpoints.interval import auto_interval
 from workers.policy.heartbeats import heartbeat_s
 from workers.policy.model.group import Group
-from workers.policy.model.observation import AgentSeen
+from workers.policy.model.observation import AgentObservation
 
 LEAD_HEARTBEATS = 2  # request a step this far ahead: one for the age of the reports, one for the request to reach every rank
 RETRY_S, RETRY_MAX_S = 10.0, 600.0
 STORAGE_PAUSE_S, STORAGE_PAUSE_MAX_S = 1.0, 60.0
 
 
-def common_pin(statuses: Sequence[AgentStatus], world_size: int) -> tuple[int | None, set[int]]:
+def find_common_pin(statuses: Sequence[AgentStatus], world_size: int) -> tuple[int | None, set[int]]:
     """Return (the step that every rank has pinned, steps that only some ranks can pin any more)."""
     pins = {rank: step for s in statuses for rank, step in s.pinned.items()}
     if not pins:
@@ -29,7 +29,7 @@ def common_pin(statuses: Sequence[AgentStatus], world_size: int) -> tuple[int | 
     return (newest if ready else None), stale
 
 
-def save_progress(agents: Iterable[AgentSeen]) -> SaveProgress | None:
+def sum_save_progress(agents: Iterable[AgentObservation]) -> SaveProgress | None:
     """Return the progress of the current checkpoint, summed over the nodes that respond."""
     parts = [a.status.saving for a in agents if a.status and a.status.saving and a.missing_since is None and not a.node_lost]
     if not parts:
@@ -38,9 +38,11 @@ def save_progress(agents: Iterable[AgentSeen]) -> SaveProgress | None:
     return SaveProgress(step, sum(p.bytes for p in parts if p.step == step), sum(p.total_bytes for p in parts if p.step == step))
 
 
-def step_to_ask(group: Group, ranks: Sequence[RankReport], asked: tuple[int, int], now: float, missed: bool = False) -> int | None:
+def choose_checkpoint_step(
+    group: Group, ranks: Sequence[RankReport], asked: tuple[int, int], now: float, missed: bool = False
+) -> int | None:
     """Return the step to request if a checkpoint is due by time, or was ``missed``. ``asked``: (generation, step) of the last request."""
-    every = -math.inf if missed and not _pins_soon(group, ranks) else interval(group, now)
+    every = -math.inf if missed and not _pins_soon(group, ranks) else checkpoint_interval_s(group, now)
     steps = [r.step for r in ranks if r.step]
     if every is None or not steps or len(steps) < group.spec.world_size:
         return None
@@ -48,28 +50,28 @@ def step_to_ask(group: Group, ranks: Sequence[RankReport], asked: tuple[int, int
     last = group.stored.checkpoints[-1].committed_at if group.stored.checkpoints else begun
     if now - last < every or (asked[0] == group.generation.number and min(steps) <= asked[1]):
         return None
-    return step_ahead(ranks)
+    return choose_future_step(ranks)
 
 
 def _pins_soon(group: Group, ranks: Sequence[RankReport]) -> bool:
     """Return whether ``every_steps`` brings a checkpoint before a request could."""
     every = group.spec.checkpoint.every_steps
-    return isinstance(every, int) and step_ahead(ranks) // every > min(r.step or 0 for r in ranks) // every
+    return isinstance(every, int) and choose_future_step(ranks) // every > min(r.step or 0 for r in ranks) // every
 
 
-def step_ahead(ranks: Sequence[RankReport]) -> int:
+def choose_future_step(ranks: Sequence[RankReport]) -> int:
     """Return a step that no rank finishes before a request reaches it."""
     seconds = max(1e-3, max(r.step_seconds or 1.0 for r in ranks))
     lead_s = LEAD_HEARTBEATS * heartbeat_s(len({r.node_index for r in ranks}))
     return max(r.step or 0 for r in ranks) + max(2, math.ceil(lead_s / seconds))
 
 
-def pause(failures: int) -> float:
+def checkpoint_backoff_s(failures: int) -> float:
     """Return the seconds to wait for the next checkpoint after this many failures in a row."""
     return min(RETRY_S * 2.0 ** (min(failures, 10) - 1), RETRY_MAX_S) if failures else 0.0
 
 
-def storage_pause(waited_s: float) -> float:
+def storage_backoff_s(waited_s: float) -> float:
     """Return the seconds until a job that waits for its storage tries again."""
     return min(max(STORAGE_PAUSE_S, waited_s / 4), STORAGE_PAUSE_MAX_S)
 
@@ -83,7 +85,7 @@ def has_restart_cost_checkpoint(group: Group) -> bool:
     return due > (group.checkpoint_step or group.spec.committed_step) and group.checkpointing.asked[0] < group.generation.number
 
 
-def interval(group: Group, now: float) -> float | None:
+def checkpoint_interval_s(group: Group, now: float) -> float | None:
     """Return the seconds from one checkpoint to the next request; None if checkpoints depend only on steps."""
     policy = group.spec.checkpoint
     fixed = None if policy.every_seconds == "auto" else policy.every_seconds

@@ -20,7 +20,7 @@ def is_overdue(running_s: float, elements: int, traffic: bool) -> bool:
     return running_s > OVERDUE_S + elements / (ELEMENTS_PER_S_WITH_TRAFFIC if traffic else ELEMENTS_PER_S)
 
 
-def none_can_finish(stacks: Collection[RankStacks]) -> bool:
+def are_collectives_stuck(stacks: Collection[RankStacks]) -> bool:
     """Return whether every pending collective is overdue, lacks a member, or meets another operation.
 
     If every rank has one, that proves a hang. In a healthy job, all members have entered the oldest one, and it is on time."""

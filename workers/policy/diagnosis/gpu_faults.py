@@ -8,32 +8,32 @@ from __future__ import annotations
 import re
 import signal
 
-from keepstep.accelerators.error_texts import Fault
-from keepstep.accelerators.faults import Finding, find_fault
+from keepstep.accelerators.error_texts import GpuFault
+from keepstep.accelerators.faults import GpuFaultMatch, find_fault
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.model.causes import Cause
+from workers.policy.model.causes import FailureCause
 
 EXCERPT_CHARS = 8192
-WAITED = (Fault.LOST_PEER, Fault.TIMEOUT)
-_BROKEN = (FailureClass.INFRASTRUCTURE, Cause.HARDWARE, "; the GPU may be broken")
-_UNKNOWN = (FailureClass.UNKNOWN, Cause.EXCEPTION, "")
+WAITED = (GpuFault.LOST_PEER, GpuFault.TIMEOUT)
+_BROKEN = (FailureClass.INFRASTRUCTURE, FailureCause.HARDWARE, "; the GPU may be broken")
+_UNKNOWN = (FailureClass.UNKNOWN, FailureCause.EXCEPTION, "")
 # Columns: class, cause, addition to the evidence.
 MEANINGS = {
-    Fault.HARDWARE: _BROKEN,
-    Fault.STALLED_GPU: _BROKEN,
-    Fault.USER: (FailureClass.USER, Cause.EXCEPTION, ""),
-    Fault.MEMORY: (FailureClass.OUT_OF_MEMORY, Cause.EXCEPTION, ""),
-    Fault.LOST_PEER: _UNKNOWN,
-    Fault.TIMEOUT: _UNKNOWN,
-    Fault.SYSTEM: (FailureClass.INFRASTRUCTURE, Cause.NETWORK, "; set NCCL_DEBUG=WARN in the job's env to see what failed"),
-    Fault.UNKNOWN: _UNKNOWN,
-    Fault.UNLISTED: _UNKNOWN,
+    GpuFault.HARDWARE: _BROKEN,
+    GpuFault.STALLED_GPU: _BROKEN,
+    GpuFault.USER: (FailureClass.USER, FailureCause.EXCEPTION, ""),
+    GpuFault.MEMORY: (FailureClass.OUT_OF_MEMORY, FailureCause.EXCEPTION, ""),
+    GpuFault.LOST_PEER: _UNKNOWN,
+    GpuFault.TIMEOUT: _UNKNOWN,
+    GpuFault.SYSTEM: (FailureClass.INFRASTRUCTURE, FailureCause.NETWORK, "; set NCCL_DEBUG=WARN in the job's env to see what failed"),
+    GpuFault.UNKNOWN: _UNKNOWN,
+    GpuFault.UNLISTED: _UNKNOWN,
 }
 _CLUTTER = re.compile(r"^(?:\[rank\d+\]: )?(?:frame #\d+: |Extension modules: ).*\n?", re.MULTILINE)
 _WATCHDOG = re.compile(r".*watchdog thread terminated with exception: |what\(\): +")
 
 
-def gpu_fault(rank: RankReport) -> Finding | None:
+def find_gpu_fault(rank: RankReport) -> GpuFaultMatch | None:
     """Return the GPU error of a rank that failed, or None."""
     if rank.drill is not None or rank.launcher_lost or (rank.error is None and rank.signal not in (None, signal.SIGABRT)):
         return None
@@ -42,14 +42,14 @@ def gpu_fault(rank: RankReport) -> Finding | None:
         return printed
     raised = find_fault(f"{rank.error.type}: {rank.error.message}")
     chained = find_fault("\n".join(line for line in rank.error.traceback.splitlines() if not line.startswith(" ")))  # without source code
-    if chained is not None and chained.fault in (Fault.USER, Fault.MEMORY):  # the script may have handled it
+    if chained is not None and chained.fault in (GpuFault.USER, GpuFault.MEMORY):  # the script may have handled it
         chained = None
     if raised is None and printed is not None and MEANINGS[printed.fault] is not _BROKEN:  # it follows from the script's own error
         printed = None
     return min(filter(None, (raised, chained, printed)), key=lambda found: found.fault, default=None)
 
 
-def evidence(rank: RankReport, found: Finding) -> str:
+def describe_gpu_fault(rank: RankReport, found: GpuFaultMatch) -> str:
     """Return what happened, in the library's words."""
     error, more = rank.error, MEANINGS[found.fault][2]
     if error is None or found.line not in f"{error.type}: {error.message}":
@@ -57,7 +57,7 @@ def evidence(rank: RankReport, found: Finding) -> str:
     return f"rank {rank.rank} raised {error.type}: {found.line.removeprefix(f'{error.type}: ')[:400]} ({error.place}){more}"
 
 
-def excerpt(rank: RankReport, found: Finding) -> str:
+def extract_excerpt(rank: RankReport, found: GpuFaultMatch) -> str:
     """Return the traceback or the last lines, without C++ frames. Messages that are not among them follow at the end."""
     body = _CLUTTER.sub("", rank.error.traceback if rank.error else rank.tail).rstrip()[-(EXCERPT_CHARS // 2) :]
     missing = [line for line in dict.fromkeys((*rank.last_words.splitlines(), found.line)) if line not in body]

@@ -17,12 +17,12 @@ from enum import StrEnum
 from keepstep.common.formatting.units import format_duration
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.protocol.report import RankPhase
-from workers.contract.agent_messages import ProcessStack, RankStacks, WaitsFor
+from workers.contract.agent_messages import KernelWait, ProcessStack, RankStacks
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.diagnosis.collective_waits import blame_by_collectives, none_can_finish
-from workers.policy.diagnosis.verdict import Verdict
-from workers.policy.model.causes import Cause
+from workers.policy.diagnosis.collective_waits import are_collectives_stuck, blame_by_collectives
+from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.model.causes import FailureCause
 
 STOPPED = "T"  # in /proc
 # Parts of "function (file:line)". A rank whose innermost frame contains one waits for other ranks.
@@ -31,13 +31,13 @@ COLLECTIVES = (*PEERS, *(frame for row in FRAMEWORKS.values() for frame in row.m
 LOADER = ("(torch/utils/data/dataloader.py",)
 LOADER_IDLE = ("(multiprocessing/queues.py",)  # an idle worker
 INNERMOST = 8  # frames that show what a process is doing
-NAMED = frozenset({WaitsFor.LOCK, WaitsFor.FILE, WaitsFor.SIGNAL, WaitsFor.PROCESS})  # worth naming in a message
+NAMED = frozenset({KernelWait.LOCK, KernelWait.FILE, KernelWait.SIGNAL, KernelWait.PROCESS})  # worth naming in a message
 NOTABLE_PROGRESS_S = 1.0
 TEXT_OF_RANK, TEXT_OF_ALL = 4096, 32_768  # characters of stacks in an incident
 
 
 @dataclass(frozen=True)
-class Silence:
+class GroupSilence:
     """``age`` and ``limit`` in seconds; ``since``: Unix time of the last sign of life; ``name``: the setting behind the limit."""
 
     age: float
@@ -56,13 +56,13 @@ class Silence:
         return self.since + self.progress_s + self.limit
 
     @property
-    def progressed(self) -> bool:
+    def has_progressed(self) -> bool:
         """Whether the progress is worth mentioning. Every step is followed by a batch."""
         return self.progress_s >= NOTABLE_PROGRESS_S
 
     @property
     def said(self) -> str:
-        idle = f" and no sign of progress for {self.age - self.progress_s:.1f} s" if self.progressed else ""
+        idle = f" and no sign of progress for {self.age - self.progress_s:.1f} s" if self.has_progressed else ""
         return f"no {'step' if self.steps else 'log output and no CPU time'} for {self.age:.1f} s{idle}"
 
     @property
@@ -70,48 +70,48 @@ class Silence:
         return f"the limit is {format_duration(self.limit)}, set by {self.name}"
 
 
-class Activity(StrEnum):
+class RankActivity(StrEnum):
     STOPPED = "stopped"
     STUCK = "stuck"  # waits for something that cannot come
     IN_COLLECTIVE = "in a collective"  # waits for other ranks
     BUSY = "busy"  # works, sleeps, waits for a reply, or unknown
 
 
-def activity(rank: RankReport, stacks: RankStacks | None, on_gpus: bool, files: bool = True) -> Activity:
+def classify_activity(rank: RankReport, stacks: RankStacks | None, on_gpus: bool, files: bool = True) -> RankActivity:
     """Return what a running rank is doing. ``files``: whether waiting for a file counts as stuck."""
     if rank.os_state == STOPPED and not (stacks and stacks.own.works):  # cpulimit and similar tools stop processes briefly
-        return Activity.STOPPED
+        return RankActivity.STOPPED
     if stacks is None:
-        return Activity.BUSY
-    if rank.drill == "hang" and stacks.own.waits_for is WaitsFor.SIGNAL:  # a timer may end any other pause
-        return Activity.STUCK
+        return RankActivity.BUSY
+    if rank.drill == "hang" and stacks.own.waits_for is KernelWait.SIGNAL:  # a timer may end any other pause
+        return RankActivity.STUCK
     if stacks.pending is not None:
-        return Activity.IN_COLLECTIVE
+        return RankActivity.IN_COLLECTIVE
     own, children = stacks.own, [c for c in stacks.children if c.os_state not in (None, "Z")]
-    loaders = [c for c in children if not _has(c.frames[:INNERMOST], LOADER_IDLE)] if _has(_inner(own), LOADER) else None
+    loaders = [c for c in children if not _has_frame(c.frames[:INNERMOST], LOADER_IDLE)] if _has_frame(_inner_frames(own), LOADER) else None
     if loaders and any(c.os_state == STOPPED for c in loaders):
-        return Activity.STOPPED
+        return RankActivity.STOPPED
     if any(p.works is not False for p in (own, *children)):
-        return Activity.BUSY
-    if _has(own.frames[:1], PEERS):
-        return Activity.BUSY if on_gpus else Activity.IN_COLLECTIVE
+        return RankActivity.BUSY
+    if _has_frame(own.frames[:1], PEERS):
+        return RankActivity.BUSY if on_gpus else RankActivity.IN_COLLECTIVE
     if loaders is not None:
-        return Activity.STUCK if loaders and all(_stuck(c, files) for c in loaders) else Activity.BUSY
-    if own.waits_for is WaitsFor.PROCESS and not (children and all(_stuck(c, files) for c in children)):
-        return Activity.BUSY
-    return Activity.STUCK if _stuck(own, files) else Activity.BUSY
+        return RankActivity.STUCK if loaders and all(_is_stuck(c, files) for c in loaders) else RankActivity.BUSY
+    if own.waits_for is KernelWait.PROCESS and not (children and all(_is_stuck(c, files) for c in children)):
+        return RankActivity.BUSY
+    return RankActivity.STUCK if _is_stuck(own, files) else RankActivity.BUSY
 
 
-def _stuck(process: ProcessStack, files: bool) -> bool:
+def _is_stuck(process: ProcessStack, files: bool) -> bool:
     """Return whether it waits for a Python lock that none of its threads can release, for a file, or for a process.
 
     The caller checks that process too. Locks in native code prove nothing, because we cannot see its threads.
     """
     if process.helper is not None:
         return False
-    if process.waits_for is WaitsFor.LOCK:
-        return bool(process.frames) and all(_package(frame) is None for frame in _inner(process))
-    return process.waits_for is WaitsFor.PROCESS or (files and process.waits_for is WaitsFor.FILE)
+    if process.waits_for is KernelWait.LOCK:
+        return bool(process.frames) and all(_package(frame) is None for frame in _inner_frames(process))
+    return process.waits_for is KernelWait.PROCESS or (files and process.waits_for is KernelWait.FILE)
 
 
 def _package(frame: str) -> str | None:
@@ -120,17 +120,21 @@ def _package(frame: str) -> str | None:
     return None if name in sys.stdlib_module_names else name
 
 
-def is_certain(spec: GroupSpec, ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks], again: bool = False) -> bool:
+def is_hang_proven(spec: GroupSpec, ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks], again: bool = False) -> bool:
     """Return whether no further step can come. Always False once a rank has ended or made its last step. ``again``: a restart did not help
     or may cut a save short, so a rank that waits for a file gets more time."""
     steps = spec.success.steps
     if len(ranks) < spec.world_size or any(r.ended_at or r.phase is RankPhase.DONE or (steps and (r.step or 0) >= steps) for r in ranks):
         return False
-    found = [activity(r, stacks.get(r.rank), spec.resources.gpus_per_node > 0, files=not again) for r in ranks]
-    return Activity.STOPPED in found or (Activity.BUSY not in found and (Activity.STUCK in found or none_can_finish(stacks.values())))
+    found = [classify_activity(r, stacks.get(r.rank), spec.resources.gpus_per_node > 0, files=not again) for r in ranks]
+    return RankActivity.STOPPED in found or (
+        RankActivity.BUSY not in found and (RankActivity.STUCK in found or are_collectives_stuck(stacks.values()))
+    )
 
 
-def judge_hang(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks], silence: Silence, certain: bool = False) -> Verdict:
+def judge_hang(
+    ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks], silence: GroupSilence, certain: bool = False
+) -> FailureVerdict:
     """Return the verdict on a hang. ``certain``: it is proven; ``stacks`` may lack ranks."""
     blamed, why, kind, place = _blame(ranks, stacks)
     if blamed is not None and blamed.drill:
@@ -140,26 +144,28 @@ def judge_hang(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks], si
     signature = f"hang at {place}" if place else f"hang rank {blamed.rank}" if blamed is not None else "hang"
     rank = None if blamed is None else blamed.rank
     own = stacks.get(rank) if rank is not None else None
-    return Verdict(
+    return FailureVerdict(
         kind,
-        Cause.HANG,
+        FailureCause.HANG,
         rank,
         f"{silence.said}; {named}",
         signature,
         silence.since,
         excerpt=(own.text if own is not None else "") or (blamed.tail if blamed is not None else ""),
         drill=blamed.drill if blamed is not None else None,
-        stacks=kept_stacks(stacks, rank),
+        stacks=trim_stacks(stacks, rank),
         advice=f"{_phases(ranks)}; {setting}",
     )
 
 
-def describe_pause(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks], silence: Silence) -> tuple[int | None, str, str]:
+def describe_pause(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks], silence: GroupSilence) -> tuple[int | None, str, str]:
     """Return (rank, place, message) for a pause in which a rank may still be working."""
     busy = [
         r
         for r in ranks
-        if r.rank in stacks and activity(r, stacks[r.rank], False) is Activity.BUSY and not in_collective(stacks[r.rank].own)
+        if r.rank in stacks
+        and classify_activity(r, stacks[r.rank], False) is RankActivity.BUSY
+        and not is_in_collective(stacks[r.rank].own)
     ]
     first = min(busy or ranks, key=lambda r: (r.step or 0, r.rank))
     place = _place(stacks, first) or ("busy after its last step" if first.phase is RankPhase.DONE else f"in phase {first.phase}")
@@ -168,7 +174,7 @@ def describe_pause(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]
     also = "; other ranks wait for it" if len(ranks) > 1 else ""
     if len(busy) > 1:
         also = f"; {len(busy) - 1} more rank{'s are' if len(busy) > 2 else ' is'} busy too"
-    counted = " without a sign of progress" if silence.progressed else ""
+    counted = " without a sign of progress" if silence.has_progressed else ""
     limit = f"KeepStep restarts the job only after {format_duration(silence.limit)}{counted}, set by {silence.name}"
     if math.isinf(silence.limit):
         limit = f"KeepStep restarts the job only with proof of a hang, or if you set {silence.name} and the job is idle for that long"
@@ -186,7 +192,7 @@ def _phases(ranks: Sequence[RankReport]) -> str:
     return "phases: " + ", ".join(f"{phase} (rank{'s' * (len(who) > 1)} {', '.join(map(str, who[:8]))})" for phase, who in by_phase.items())
 
 
-def kept_stacks(stacks: Mapping[int, RankStacks], first: int | None) -> dict[int, str]:
+def trim_stacks(stacks: Mapping[int, RankStacks], first: int | None) -> dict[int, str]:
     """Return the stack texts that fit the size limits, the blamed rank's first."""
     texts: dict[int, str] = {}
     room = TEXT_OF_ALL
@@ -198,47 +204,47 @@ def kept_stacks(stacks: Mapping[int, RankStacks], first: int | None) -> dict[int
     return dict(sorted(texts.items()))
 
 
-def in_collective(stack: ProcessStack) -> bool:
+def is_in_collective(stack: ProcessStack) -> bool:
     """Return whether it seems to wait for other ranks. User code called by DDP, such as forward(), does not count."""
-    return stack.in_compiled_call or _has(_inner(stack)[:INNERMOST], COLLECTIVES)
+    return stack.in_compiled_call or _has_frame(_inner_frames(stack)[:INNERMOST], COLLECTIVES)
 
 
-def _waits(stacks: RankStacks) -> bool:
+def _waits_for_peers(stacks: RankStacks) -> bool:
     """Return whether a rank seems to wait for others. On a GPU, its stack may be anywhere."""
-    return stacks.pending is not None or in_collective(stacks.own)
+    return stacks.pending is not None or is_in_collective(stacks.own)
 
 
-def _inner(stack: ProcessStack) -> Sequence[str]:
+def _inner_frames(stack: ProcessStack) -> Sequence[str]:
     """Return the frames that the user's innermost line has called."""
     return stack.frames[: stack.frames.index(stack.place)] if stack.place in stack.frames else stack.frames
 
 
-def _has(frames: Sequence[str], parts: Sequence[str]) -> bool:
+def _has_frame(frames: Sequence[str], parts: Sequence[str]) -> bool:
     return any(part in frame for frame in frames for part in parts)
 
 
-Blame = tuple[RankReport | None, str, FailureClass, str | None]  # rank, why, class, place
+HangBlame = tuple[RankReport | None, str, FailureClass, str | None]  # rank, why, class, place
 
 
-def _blame(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]) -> Blame:
+def _blame(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]) -> HangBlame:
     unknown = FailureClass.UNKNOWN
     stopped = [r for r in ranks if r.os_state == STOPPED]
     if stopped:
         return stopped[0], "its process is stopped (SIGSTOP)", FailureClass.INFRASTRUCTURE, None
     living = [r for r in ranks if r.ended_at is None]
     left = [r for r in ranks if r.exit_code == 0]
-    if left and all(r.rank in stacks and _waits(stacks[r.rank]) for r in living):
+    if left and all(r.rank in stacks and _waits_for_peers(stacks[r.rank]) for r in living):
         return left[0], "it exited with code 0, and the others wait for it in a collective", unknown, None
     if len(living) == 1 and not any(s.pending for s in stacks.values()):
-        return _outside(living, stacks, alone=True)
+        return _blame_outside_rank(living, stacks, alone=True)
     restoring = [r for r in living if r.phase is RankPhase.RESTORE]
     if restoring and len(restoring) < len(living):
         return restoring[0], "it has not restored its state yet, but others have", unknown, _place(stacks, restoring[0])
     by_step = sorted(living, key=lambda r: (r.step or 0, r.rank))
     seen = [r for r in by_step if r.rank in stacks and stacks[r.rank].own.frames]
-    outside = [r for r in seen if not _waits(stacks[r.rank])]
+    outside = [r for r in seen if not _waits_for_peers(stacks[r.rank])]
     if outside and len(outside) < len(seen):
-        return _outside(outside, stacks)
+        return _blame_outside_rank(outside, stacks)
     drilled = [r for r in living if r.drill == "hang"]
     if drilled:
         return drilled[0], "a drill paused its main thread inside the collective", FailureClass.INFRASTRUCTURE, None
@@ -258,19 +264,19 @@ def _blame(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]) -> Bla
     return None, "no rank stands out", unknown, next(iter(places), None)
 
 
-def _outside(outside: Sequence[RankReport], stacks: Mapping[int, RankStacks], alone: bool = False) -> Blame:
+def _blame_outside_rank(outside: Sequence[RankReport], stacks: Mapping[int, RankStacks], alone: bool = False) -> HangBlame:
     """Blame the first rank outside the collective. ``alone``: no other rank is running."""
     rank = outside[0]
     own = stacks[rank.rank].own if rank.rank in stacks else None
     if own is None or not own.frames:
         return rank, "its Python stack could not be read", FailureClass.UNKNOWN, None
     more = f"; also outside the collective: {', '.join(f'rank {r.rank}' for r in outside[1:5])}" if len(outside) > 1 else ""
-    if _has(_inner(own), LOADER):
+    if _has_frame(_inner_frames(own), LOADER):
         for child in stacks[rank.rank].children:
             if child.os_state == STOPPED:
                 why = f"it waits for its data loader process {child.pid}, which is stopped (SIGSTOP)"
                 return rank, why + more, FailureClass.INFRASTRUCTURE, _place(stacks, rank)
-        busy = [c for c in stacks[rank.rank].children if c.frames and not _has(c.frames[:INNERMOST], LOADER_IDLE)]
+        busy = [c for c in stacks[rank.rank].children if c.frames and not _has_frame(c.frames[:INNERMOST], LOADER_IDLE)]
         if busy:
             why = f"it waits for its data loader process {busy[0].pid}, which is in {busy[0].frames[0]}"
             return rank, why + more, FailureClass.UNKNOWN, busy[0].place

@@ -16,33 +16,33 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FirstRestore, FollowUp, Incident, LastStep, RankReport
 from workers.contract.protection import LaterStage
 from workers.policy.diagnosis.counted_steps import resumed_step
-from workers.policy.diagnosis.verdict import Verdict
-from workers.policy.model.causes import Cause
-from workers.policy.model.group import KEPT_INCIDENTS, Group, Stage
-from workers.policy.model.group_state import Recovery
-from workers.policy.model.observation import Observation
+from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.group import KEPT_INCIDENTS, CoordinatorState, Group
+from workers.policy.model.group_state import RecoveryProgress
+from workers.policy.model.observation import GroupObservation
 
 
-def put(group: Group, incident: Incident) -> Group:
+def put_incident(group: Group, incident: Incident) -> Group:
     """Add or replace an incident."""
     others = tuple(i for i in group.history.incidents if i.key != incident.key)
     return group.with_history(incidents=(*others, incident)[-KEPT_INCIDENTS:])
 
 
-def amend(group: Group, **facts: Any) -> Group:
+def amend_incident(group: Group, **facts: Any) -> Group:
     """Change the open incident."""
     assert group.recovery is not None
     if "blamed_node" in facts:
         facts["blamed_node_name"] = _node_name(group, facts["blamed_node"])
     incident = replace(group.recovery.incident, **facts)
-    return put(replace(group, recovery=replace(group.recovery, incident=incident)), incident)
+    return put_incident(replace(group, recovery=replace(group.recovery, incident=incident)), incident)
 
 
 def _node_name(group: Group, node_id: str | None) -> str | None:
     return next((place.label for place in group.spec.nodes if place.node_id == node_id), None)
 
 
-def with_witnesses(verdict: Verdict, group: Group, seen: Observation) -> Verdict:
+def with_witnesses(verdict: FailureVerdict, group: Group, seen: GroupObservation) -> FailureVerdict:
     """Add what the remaining agents saw. A coordinator that was away learns of a loss long after the ranks have ended."""
     statuses = [a.status for a in seen.agents if a.status and a.missing_since is None and not (a.died or a.node_lost)]
     ranks = [r for status in statuses for r in status.ranks if r.generation == group.generation.number and not r.serves]
@@ -50,7 +50,7 @@ def with_witnesses(verdict: Verdict, group: Group, seen: Observation) -> Verdict
     return replace(verdict, at=min([verdict.at, *ends]), is_unwitnessed=not ranks)
 
 
-def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -> Incident:
+def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: float) -> Incident:
     """Return a new incident. The attempt continues, unless the caller changes the action."""
     at = verdict.at or now
     blamed = group.report_of(verdict.rank)
@@ -70,7 +70,7 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
         kind=verdict.kind,
         evidence=f"{verdict.evidence}{where}",
         hint=verdict.advice,
-        action=FollowUp.REPLACE if verdict.cause == Cause.NODE_LOST else FollowUp.RESTART,
+        action=FollowUp.REPLACE if verdict.cause == FailureCause.NODE_LOST else FollowUp.RESTART,
         blamed_rank=verdict.rank,
         blamed_node=node,
         blamed_node_name=_node_name(group, node),
@@ -85,7 +85,7 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
     )
 
 
-def resumed(incident: Incident, step: int | None, source: Source, newest_step: int | None = None) -> Incident:
+def with_lost_steps(incident: Incident, step: int | None, source: Source, newest_step: int | None = None) -> Incident:
     """Return the incident with the number of lost steps. ``step``: training continued from it; None if unknown.
 
     ``newest_step``: the steps up to it are repeated on purpose."""
@@ -103,8 +103,8 @@ def resume_outage(incidents: Sequence[Incident], step: int, source: Source, newe
     """Return those of the open ``incidents`` that a restore changes. Ranks have not run between them, so the first has the whole loss."""
     counted = [i for i in incidents if not i.number and i.last_step is not None]
     waiting = [i for i in counted if i.resumed_step is None] or counted[-1:]  # else the last restore has failed
-    later = (resumed(replace(i, last_step=0), step, source, newest_step) for i in waiting[1:])
-    return [resumed(waiting[0], step, source, newest_step), *later] if waiting else []
+    later = (with_lost_steps(replace(i, last_step=0), step, source, newest_step) for i in waiting[1:])
+    return [with_lost_steps(waiting[0], step, source, newest_step), *later] if waiting else []
 
 
 def correct_outage(incidents: Sequence[Incident], last: LastStep | None, not_before: float) -> list[Incident]:
@@ -122,7 +122,7 @@ def correct_outage(incidents: Sequence[Incident], last: LastStep | None, not_bef
     return [replace(incident, at=at, last_step=incident.last_step + unseen, lost_steps=incident.lost_steps + unseen)]
 
 
-def _open(group: Group) -> list[Incident]:
+def _list_open_incidents(group: Group) -> list[Incident]:
     return sorted((i for i in group.history.incidents if i.recovered_at is None and not i.number), key=lambda i: i.key)
 
 
@@ -137,19 +137,19 @@ def _update(group: Group, incidents: Iterable[Incident]) -> Group:
 def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
     """Record where the next generation resumes: in the open incidents, and for those of earlier attempts, which the server has."""
     if group.recovery is not None:
-        group = put(group, group.recovery.incident)
+        group = put_incident(group, group.recovery.incident)
     if group.progress.counted_step is not None:  # the script reports no steps, and restores nothing
         return group
     if group.first and (group.first_restore is None or group.recovery is None):
         group = replace(group, first_restore=FirstRestore(restore.step, restore.source, restore.newest_step))
-    return _update(group, resume_outage(_open(group), restore.step, restore.source, restore.newest_step))
+    return _update(group, resume_outage(_list_open_incidents(group), restore.step, restore.source, restore.newest_step))
 
 
 def needs_last_step(group: Group) -> bool:
     """Return whether ranks start whose predecessors may have trained unseen."""
-    if group.stage is not Stage.TRAINING or group.generation.training:
+    if group.stage is not CoordinatorState.TRAINING or group.generation.training:
         return False
-    return (group.first and group.spec.attempt > 1) or any(i.at_least for i in _open(group))
+    return (group.first and group.spec.attempt > 1) or any(i.at_least for i in _list_open_incidents(group))
 
 
 def remember_last_step(group: Group, last: LastStep | None) -> Group:
@@ -157,20 +157,20 @@ def remember_last_step(group: Group, last: LastStep | None) -> Group:
         return group
     if last.attempt < group.spec.attempt and group.first_restore is not None:
         return replace(group, first_restore=replace(group.first_restore, last=last))
-    return _update(group, correct_outage(_open(group), last, group.books.opened_at))
+    return _update(group, correct_outage(_list_open_incidents(group), last, group.books.opened_at))
 
 
-def doubt(reasons: Iterable[str]) -> str:
+def describe_doubt(reasons: Iterable[str]) -> str:
     """Return the words for a resume with warnings of these reasons. Empty if there are none."""
     names = ", ".join(dict.fromkeys(reasons))
     return f"the resume may be wrong: see {names}" if names else ""
 
 
-def lost_text(group: Group, steps: int, differs: bool = False) -> str:
+def describe_lost_steps(group: Group, steps: int, differs: bool = False) -> str:
     """Return what a restart cost that repeats ``steps``. If the job has warnings, it may have lost more than these."""
     count = f"{steps} step{'' if steps == 1 else 's'}"
     doubts = (EventReason.RESUME_DIFFERS, *group.log.doubts) if differs else group.log.doubts
-    return f"{count} repeated, but {doubt(doubts)}" if doubts else f"{count} lost"
+    return f"{count} repeated, but {describe_doubt(doubts)}" if doubts else f"{count} lost"
 
 
 def _describe_cost(group: Group, incident: Incident) -> str:
@@ -180,29 +180,29 @@ def _describe_cost(group: Group, incident: Incident) -> str:
     resumes, bound = group.verification.resumes, "at least " * incident.at_least
     verification = resumes[-1].verification if resumes else None
     if verification is Verification.DIFFERS:
-        return f", {bound}{lost_text(group, incident.lost_steps + incident.verification_steps, differs=True)}"
+        return f", {bound}{describe_lost_steps(group, incident.lost_steps + incident.verification_steps, differs=True)}"
     if group.log.doubts:
-        text, on_purpose = f", {bound}{lost_text(group, incident.lost_steps + incident.verification_steps)}", ""
+        text, on_purpose = f", {bound}{describe_lost_steps(group, incident.lost_steps + incident.verification_steps)}", ""
     else:
-        text = f", {bound}{lost_text(group, incident.lost_steps)}"
+        text = f", {bound}{describe_lost_steps(group, incident.lost_steps)}"
         on_purpose = f", {incident.verification_steps} repeated on purpose" if incident.verification_steps else ""
     if not resumes or incident.restored_from is Source.NONE:
         return text
     return f"{text}{on_purpose}; verification: {verification or 'none yet'}"
 
 
-def recovered(incident: Incident, at: float) -> Incident:
+def close_incident(incident: Incident, at: float) -> Incident:
     """Return the incident, closed at ``at`` (Unix seconds)."""
     return replace(incident, recovered_at=at, recovery_seconds=round(max(0.0, at - incident.at), 6))
 
 
-def resumed_by_script(incident: Incident, step: int | None) -> Incident:
+def with_script_resume(incident: Incident, step: int | None) -> Incident:
     """Complete a closed incident of a script with counted steps. ``step``: that of its own checkpoint; None if unknown."""
     if step is None or incident.last_step is None or step > incident.last_step:  # then the count has missed steps
         return replace(incident, resumed_step=step, lost_steps=None, recovery_seconds=None)
     if step == 0:  # it has closed at the first repeated step, because catching up takes as long as the job so far
         incident = replace(incident, recovery_seconds=None)
-    return resumed(incident, step, Source.NONE)
+    return with_lost_steps(incident, step, Source.NONE)
 
 
 def with_later_loss(incident: Incident, later: LaterStage | None) -> Incident:
@@ -215,7 +215,7 @@ def with_later_loss(incident: Incident, later: LaterStage | None) -> Incident:
     return replace(incident, lost_steps=incident.lost_steps + reached - step, recovery_seconds=None)  # it has yet to catch up
 
 
-def with_phases(recovery: Recovery, ranks: tuple[RankReport, ...], now: float) -> Incident:
+def with_phases(recovery: RecoveryProgress, ranks: tuple[RankReport, ...], now: float) -> Incident:
     """Return the incident, closed and with its phases. They add up to the recovery time."""
     incident = recovery.incident
     stopped = recovery.stopped_at or recovery.decided_at
@@ -232,25 +232,25 @@ def with_phases(recovery: Recovery, ranks: tuple[RankReport, ...], now: float) -
         end = max(r.new_step_at or now for r in ranks)
         marks.append(("first_step", restored, end))
     phases = {name: round(max(0.0, to - since) * 1000, 3) for name, since, to in marks}
-    return recovered(replace(incident, phases_ms=phases), end)
+    return close_incident(replace(incident, phases_ms=phases), end)
 
 
-def now_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Group:
+def mark_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Group:
     """Mark the generation as training, and close open incidents."""
     if group.first:
         started = min([now, *(r.ended_at for r in ranks if r.ended_at is not None)])  # ranks may have ended before we noticed
         group = replace(group, started_at=started)
-    outage = _open(group)
+    outage = _list_open_incidents(group)
     group, incident = _close_all(group, ranks, now)
     if incident is not None:
         incident = _with_earlier(incident, [i for i in outage if i.key != incident.key])
-        message = f"{incident.cause}: {_how_recovered(group, incident)}{_describe_cost(group, incident)}"
+        message = f"{incident.cause}: {_describe_recovery(group, incident)}{_describe_cost(group, incident)}"
         if (step := group.replicas.uncompared_after) is not None:
             message += f"; a flipped bit after step {step} may go unnoticed, because the replicas were not compared in full"
-        group = group.say(now, EventReason.RECOVERED, message, incident.blamed_rank)
+        group = group.with_event(now, EventReason.RECOVERED, message, incident.blamed_rank)
     full = len(group.spec.nodes) == group.spec.resources.nodes  # then all sizes get another chance
     elastic = group.roster.elastic or all(r.elastic for r in ranks)
-    group = group.with_roster(elastic=elastic, last_trained_size=None, failed_sizes=frozenset() if full else group.roster.failed_sizes)
+    group = group.with_membership(elastic=elastic, last_trained_size=None, failed_sizes=frozenset() if full else group.roster.failed_sizes)
     return group.with_generation(training=True)
 
 
@@ -270,7 +270,7 @@ def name_source(source: Source) -> str:
     return "the start" if source is Source.NONE else source
 
 
-def _how_recovered(group: Group, incident: Incident) -> str:
+def _describe_recovery(group: Group, incident: Incident) -> str:
     is_counted = group.progress.counted_step is not None
     if is_counted and incident.resumed_step == 0:
         return "the script has started over"
@@ -297,11 +297,11 @@ def _close_all(group: Group, ranks: tuple[RankReport, ...], now: float) -> tuple
         return (
             with_later_loss(incident, group.protection.later_stage)
             if group.progress.counted_step is None
-            else resumed_by_script(incident, step)
+            else with_script_resume(incident, step)
         )
 
     for incident in group.history.incidents:
         if incident.recovered_at is None and incident.key != newest.key:
-            group = put(group, completed(recovered(incident, newest.recovered_at)))
+            group = put_incident(group, completed(close_incident(incident, newest.recovered_at)))
     newest = completed(newest)
-    return replace(put(group, newest), recovery=None), newest
+    return replace(put_incident(group, newest), recovery=None), newest

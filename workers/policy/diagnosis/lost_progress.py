@@ -117,7 +117,7 @@ def _warn(group: Group, subject: str, before: StartHistory, starts: StartHistory
     else:
         text = f"may have started over. KeepStep cannot tell whether the script has loaded its own checkpoint. If not, the job lost {lost}"
     sentences = (f"{subject} {text}", REMEDIES.get(report.level, report.remedy))
-    return group.say(now, EventReason.STARTED_OVER, ". ".join(filter(None, sentences)))
+    return group.with_event(now, EventReason.STARTED_OVER, ". ".join(filter(None, sentences)))
 
 
 def _checks_own_start(report: ProtectionReport) -> bool:

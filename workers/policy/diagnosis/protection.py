@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from keepstep.protocol.protection import ADD_RESUME, NEVER_RESTORES, ProtectionLevel, ProtectionReport
 from workers.contract.messages import FailureClass, RankReport
 from workers.contract.protection import StartKind
-from workers.policy.diagnosis.verdict import Verdict
-from workers.policy.model.causes import Cause
+from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
 
 UNSEEN_S = 30.0  # a script that shows no step for this long may never show one
@@ -77,7 +77,7 @@ def _has_run(group: Group, seconds: float, now: float) -> bool:
     return all(rank.exit_code == 0 for rank in ranks) or max((r.ended_at or now) - (r.started_at or now) for r in ranks) >= seconds
 
 
-def judge_protection(group: Group, ranks: Sequence[RankReport], now: float) -> Verdict | None:
+def judge_protection(group: Group, ranks: Sequence[RankReport], now: float) -> FailureVerdict | None:
     """Return a verdict if the job demands more. A script that shows nothing may still be loading, so it gets ``timeouts.start_s``."""
     report, demanded, start_s = group.protection.report, group.spec.restart.min_protection, group.spec.timeouts.start_s
     if report is None or not report.level.is_below(demanded):
@@ -89,4 +89,4 @@ def judge_protection(group: Group, ranks: Sequence[RankReport], now: float) -> V
     evidence = report.describe_refusal(demanded)
     if not shown and any(rank.ended_at is None for rank in ranks):
         evidence += f". If the script was still loading, raise timeouts.start_s = {start_s:g} s"
-    return Verdict(FailureClass.USER, Cause.LOW_PROTECTION, None, evidence, "low_protection", now)
+    return FailureVerdict(FailureClass.USER, FailureCause.LOW_PROTECTION, None, evidence, "low_protection", now)

@@ -14,10 +14,10 @@ from keepstep.protocol.report import RankPhase
 from keepstep.reasons import Reason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import RankReport
-from workers.policy.diagnosis.hang_proof import STOPPED, Silence
+from workers.policy.diagnosis.hang_proof import STOPPED, GroupSilence
 from workers.policy.heartbeats import heartbeat_s
 from workers.policy.model.group import Group
-from workers.policy.model.observation import Observation
+from workers.policy.model.observation import GroupObservation
 
 EXIT_S = 5.0  # a rank whose script raised an exception has this long to exit
 QUIET_S = 1.0  # a script that has not called keepstep.start() by then reports no steps
@@ -26,7 +26,7 @@ SUSPICIOUS_S, SUSPICIOUS_STEPS = 8.0, 3.0
 REPORT_DELAY_S = 0.5  # if a heartbeat is this late, the agent is silent, not its ranks
 
 
-def settled(rank: RankReport, now: float) -> RankReport:
+def mark_ended_if_raised(rank: RankReport, now: float) -> RankReport:
     """Return the report, marked as ended if the script raised an exception and its process does not exit."""
     if rank.ended_at is None and rank.failed_at is not None and now - rank.failed_at > EXIT_S:
         return replace(rank, exit_code=1, ended_at=rank.failed_at)
@@ -63,11 +63,13 @@ def report_nonfinite(group: Group, ranks: tuple[RankReport, ...], now: float) ->
                 text = f"metric {name} on rank {rank.rank} became NaN or infinite at step {step}"
                 if not rank.restored_at and not group.spec.restart.stop_on_nan:
                     text += ". Without snapshots, KeepStep cannot check the weights. Set restart.stop_on_nan to end such a job"
-                group = group.with_generation(nonfinite=(*group.generation.nonfinite, name)).say(now, Reason.NON_FINITE, text, rank.rank)
+                group = group.with_generation(nonfinite=(*group.generation.nonfinite, name)).with_event(
+                    now, Reason.NON_FINITE, text, rank.rank
+                )
     return group
 
 
-def silence(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Silence | None:
+def measure_silence(group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float) -> GroupSilence | None:
     """Return how long the current generation has shown no sign of life, and the limit. None if there is nothing to watch.
 
     Agents measure ages, so clocks of different nodes are never compared. With ``hang_s: auto``, the limit counts from the last sign of
@@ -83,7 +85,7 @@ def silence(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now:
     age = _age(group, seen, alive, now, lambda status: status.silent)
     idle = _age(group, seen, alive, now, lambda status: status.silent | status.idle) if group.spec.timeouts.hang_s == "auto" else age
     limit, name = max(_limit(group, r) for r in alive.values())
-    return Silence(age, now - age, limit, name, progress_s=max(0.0, age - idle))
+    return GroupSilence(age, now - age, limit, name, progress_s=max(0.0, age - idle))
 
 
 def is_unattached(group: Group, ranks: tuple[RankReport, ...]) -> bool:
@@ -91,19 +93,21 @@ def is_unattached(group: Group, ranks: tuple[RankReport, ...]) -> bool:
     return not any(r.reports_steps for r in ranks) and (group.protection.is_unasked or not group.expects_steps)
 
 
-def _unreported_silence(group: Group, seen: Observation, alive: dict[int, RankReport], now: float) -> Silence | None:
+def _unreported_silence(group: Group, seen: GroupObservation, alive: dict[int, RankReport], now: float) -> GroupSilence | None:
     """Watch a script that reports no steps. It cannot announce an evaluation, so the time between counted steps has no limit."""
     quiet = None
     if limit := group.spec.timeouts.silence_s:
         age = _age(group, seen, alive, now, lambda status: status.quiet)
-        quiet = Silence(age, now - age, limit, "timeouts.silence_s", steps=False)
+        quiet = GroupSilence(age, now - age, limit, "timeouts.silence_s", steps=False)
     if (group.progress.counted_step is None and not group.progress.reports_steps) or (quiet and quiet.over):
         return quiet
     age = _age(group, seen, alive, now, lambda status: status.silent)
-    return Silence(age, now - age, math.inf, "timeouts.silence_s")
+    return GroupSilence(age, now - age, math.inf, "timeouts.silence_s")
 
 
-def _age(group: Group, seen: Observation, alive: dict[int, RankReport], now: float, of: Callable[[AgentStatus], dict[int, float]]) -> float:
+def _age(
+    group: Group, seen: GroupObservation, alive: dict[int, RankReport], now: float, of: Callable[[AgentStatus], dict[int, float]]
+) -> float:
     """Return the youngest age that the agents report, in seconds."""
     oldest_s = heartbeat_s(len(seen.agents)) + REPORT_DELAY_S
     ages = {
@@ -117,7 +121,7 @@ def _age(group: Group, seen: Observation, alive: dict[int, RankReport], now: flo
     return max([min(ages.values(), default=0.0), *stopped])  # other ranks do not excuse a stopped process
 
 
-def suspicious_after(group: Group, ranks: tuple[RankReport, ...]) -> float:
+def stack_check_delay_s(group: Group, ranks: tuple[RankReport, ...]) -> float:
     """Return the seconds without a step after which stacks are checked."""
     if group.spec.timeouts.deadlock_s != "auto":
         return group.spec.timeouts.deadlock_s
@@ -125,7 +129,7 @@ def suspicious_after(group: Group, ranks: tuple[RankReport, ...]) -> float:
     return max(SUSPICIOUS_S, SUSPICIOUS_STEPS * usual)
 
 
-def has_served(group: Group, ranks: tuple[RankReport, ...]) -> bool:
+def can_unstage(group: Group, ranks: tuple[RankReport, ...]) -> bool:
     """Return whether no rank needs the staged checkpoint any more."""
     return len(ranks) == group.spec.world_size and all(r.restored_at or r.first_step_at or r.ended_at for r in ranks)
 

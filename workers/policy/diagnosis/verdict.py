@@ -10,14 +10,14 @@ import signal as signals
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from keepstep.accelerators.error_texts import ABORTED_BY_GLOO, Fault
-from keepstep.accelerators.faults import Finding
+from keepstep.accelerators.error_texts import ABORTED_BY_GLOO, GpuFault
+from keepstep.accelerators.faults import GpuFaultMatch
 from keepstep.frameworks.registry import BASES, KERAS_3_FIT, LOST_PEER_ABORTS
 from keepstep.snapshot.writing.admission import UNPROTECTED, NoRoomForSnapshots
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis import gpu_faults
-from workers.policy.diagnosis.gpu_faults import gpu_fault
-from workers.policy.model.causes import Cause
+from workers.policy.diagnosis.gpu_faults import find_gpu_fault
+from workers.policy.model.causes import FailureCause
 
 _FRAMEWORK_ERRORS = [row.errors for row in BASES.values()]
 # What a rank reports when it loses a peer. The first texts come from what frameworks share:
@@ -50,9 +50,20 @@ CHILD_KILLED = tuple(text for errors in _FRAMEWORK_ERRORS for text in errors.chi
 DISK_FULL_WORDS = ("No space left on device", "Disk quota exceeded", "[Errno 28]", "[Errno 122]")
 # Errors that a full disk never causes.
 NEVER_DISK_FULL = (
-    "AssertionError", "AttributeError", "ImportError", "IndexError", "KeyError", "ModuleNotFoundError", "NameError", "NotImplementedError",
-    "SyntaxError", "TypeError", "UnboundLocalError", "ValueError", "ZeroDivisionError",
-)  # fmt: skip
+    "AssertionError",
+    "AttributeError",
+    "ImportError",
+    "IndexError",
+    "KeyError",
+    "ModuleNotFoundError",
+    "NameError",
+    "NotImplementedError",
+    "SyntaxError",
+    "TypeError",
+    "UnboundLocalError",
+    "ValueError",
+    "ZeroDivisionError",
+)
 KERAS_3_FIT_WORDS = ("Attempt to convert a value (PerReplica", ".fit(", "/keras/src/")  # all of them
 OUR_BUG = "this is a bug in KeepStep"
 STALE_STATE_TYPES = ("StateUnavailable",)
@@ -64,11 +75,11 @@ _BY_SHELL = {128 + n: signals.Signals(n).name for n in (4, 6, 7, 8, 9, 11, 15)}
 
 
 @dataclass(frozen=True)
-class Verdict:
+class FailureVerdict:
     """The cause of a failure. ``at``: estimated Unix time of the failure."""
 
     kind: FailureClass
-    cause: Cause
+    cause: FailureCause
     rank: int | None
     evidence: str  # what happened, without what follows
     signature: str
@@ -89,52 +100,56 @@ class Verdict:
         return self.drill is not None or (self.kind == FailureClass.INFRASTRUCTURE and sent in KILLS)
 
 
-def failed(rank: RankReport) -> bool:
+def has_failed(rank: RankReport) -> bool:
     """Return whether the rank exited with a nonzero code or was killed by a signal that KeepStep did not send. A serving rank
     must not exit at all."""
     exited = rank.exit_code is not None and (rank.exit_code != 0 or rank.serves)
     return not rank.signaled_by_us and (exited or rank.signal is not None)
 
 
-def secondary(rank: RankReport) -> bool:
+def is_secondary_failure(rank: RankReport) -> bool:
     """Return whether the rank failed only because it lost a peer."""
-    if not failed(rank):
+    if not has_failed(rank):
         return False
     if (found := _gpu_error(rank)) is not None:
-        vague = found.fault >= Fault.SYSTEM and any(words in _gpu_messages(rank) for words in SECONDARY)
+        vague = found.fault >= GpuFault.SYSTEM and any(words in _gpu_messages(rank) for words in SECONDARY)
         return vague or found.fault in gpu_faults.WAITED
     if _only_signal(rank):
-        return rank.signal == signals.SIGABRT and _printed(rank, (ABORTED_BY_GLOO, *LOST_PEER_ABORTS))
-    return _says(rank, SECONDARY) and not (rank.role and _says(rank, REMOTE_OPERATION) and _says(rank, REMOTE_USER_ERRORS))
+        return rank.signal == signals.SIGABRT and _has_printed(rank, (ABORTED_BY_GLOO, *LOST_PEER_ABORTS))
+    return _mentions_any(rank, SECONDARY) and not (
+        rank.role and _mentions_any(rank, REMOTE_OPERATION) and _mentions_any(rank, REMOTE_USER_ERRORS)
+    )
 
 
-def judge(ranks: Sequence[RankReport]) -> Verdict | None:
+def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
     """Return the verdict on one generation, or None if no rank failed."""
-    failures = sorted((r for r in ranks if failed(r)), key=lambda r: (secondary(r), _vague(r), r.ended_at or 0.0, r.rank))
+    failures = sorted(
+        (r for r in ranks if has_failed(r)), key=lambda r: (is_secondary_failure(r), _is_ambiguous(r), r.ended_at or 0.0, r.rank)
+    )
     if not failures:
         return None
     first = failures[0]
     left_early = [r for r in ranks if r.exit_code == 0 and not r.signaled_by_us]
-    if secondary(first) and left_early:
+    if is_secondary_failure(first) and left_early:
         early = min(left_early, key=lambda r: r.ended_at or 0.0)
         return _early_exit(early, first)
     if first.launcher_lost:
         evidence = f"the launcher on node {first.place.label} exited, which ended its ranks"
         signature = f"launcher_lost {first.node_index}"
-        return Verdict(FailureClass.INFRASTRUCTURE, Cause.LAUNCHER_LOST, None, evidence, signature, first.ended_at or 0.0)
+        return FailureVerdict(FailureClass.INFRASTRUCTURE, FailureCause.LAUNCHER_LOST, None, evidence, signature, first.ended_at or 0.0)
     if (found := _gpu_error(first)) is not None:
-        return _by_gpu_error(first, found)
-    return _by_signal(first) if _only_signal(first) else _by_exit(first)
+        return _judge_gpu_error(first, found)
+    return _judge_signal(first) if _only_signal(first) else _judge_exit(first)
 
 
-def only_secondary(ranks: Sequence[RankReport]) -> bool:
+def has_only_secondary_failures(ranks: Sequence[RankReport]) -> bool:
     """Return whether the real cause may still appear: all failures so far are secondary, and some ranks are running."""
-    failures = [r for r in ranks if failed(r)]
+    failures = [r for r in ranks if has_failed(r)]
     running = [r for r in ranks if r.exit_code is None and r.signal is None]
-    return bool(failures) and bool(running) and all(secondary(r) for r in failures) and not any(r.exit_code == 0 for r in ranks)
+    return bool(failures) and bool(running) and all(is_secondary_failure(r) for r in failures) and not any(r.exit_code == 0 for r in ranks)
 
 
-def judge_success(ranks: Sequence[RankReport], steps: int | None, missing: Sequence[str], now: float) -> Verdict | None:
+def judge_success(ranks: Sequence[RankReport], steps: int | None, missing: Sequence[str], now: float) -> FailureVerdict | None:
     """Check ``success`` after all ranks exited with code 0. ``steps``: required of each rank; ``missing``: files that no node has."""
     behind = [r for r in ranks if steps is not None and max(r.step or 0, r.restored or 0) < steps]
     if not behind and not missing:
@@ -146,21 +161,21 @@ def judge_success(ranks: Sequence[RankReport], steps: int | None, missing: Seque
     evidence = f"all ranks exited with code 0, but the job is incomplete: {'; '.join(reached + not_found)}"
     blamed, tail = (behind[0].rank, behind[0].tail) if behind else (None, "")
     at = max((r.ended_at or now for r in ranks), default=now)
-    return Verdict(FailureClass.USER, Cause.INCOMPLETE, blamed, evidence, "incomplete", at, excerpt=tail, exit_code=0)
+    return FailureVerdict(FailureClass.USER, FailureCause.INCOMPLETE, blamed, evidence, "incomplete", at, excerpt=tail, exit_code=0)
 
 
-def judge_unseen_files(files: Sequence[str], now: float) -> Verdict:
+def judge_unseen_files(files: Sequence[str], now: float) -> FailureVerdict:
     """Return the verdict for a node that does not report whether it has the files. The script is not to blame."""
     evidence = f"all ranks exited with code 0, but some nodes did not report whether success.files exist: {', '.join(files[:5])}"
-    return Verdict(FailureClass.INFRASTRUCTURE, Cause.FILES_UNSEEN, None, evidence, "files_unseen", now)
+    return FailureVerdict(FailureClass.INFRASTRUCTURE, FailureCause.FILES_UNSEEN, None, evidence, "files_unseen", now)
 
 
-def _early_exit(early: RankReport, victim: RankReport) -> Verdict:
+def _early_exit(early: RankReport, victim: RankReport) -> FailureVerdict:
     where = f"at step {early.step}" if early.step else "before its first step"
     at = early.ended_at or 0.0
-    return Verdict(
+    return FailureVerdict(
         FailureClass.USER,
-        Cause.EARLY_EXIT,
+        FailureCause.EARLY_EXIT,
         early.rank,
         f"rank {early.rank} exited with code 0 {where} while rank {victim.rank} was still running",
         f"early_exit rank {early.rank}",
@@ -172,54 +187,62 @@ def _early_exit(early: RankReport, victim: RankReport) -> Verdict:
 
 def _only_signal(rank: RankReport) -> bool:
     """Return whether a signal explains the rank's end. A crash that follows an exception does not."""
-    from_outside = rank.signal in KILLS or rank.drill is not None or _printed(rank, LOST_PEER_ABORTS)
+    from_outside = rank.signal in KILLS or rank.drill is not None or _has_printed(rank, LOST_PEER_ABORTS)
     return rank.signal is not None and (rank.error is None or from_outside)
 
 
-def _gpu_error(rank: RankReport) -> Finding | None:
-    found = None if rank.signal in KILLS else gpu_fault(rank)
+def _gpu_error(rank: RankReport) -> GpuFaultMatch | None:
+    found = None if rank.signal in KILLS else find_gpu_fault(rank)
     clearer = (*ADDRESS_IN_USE, *OUT_OF_MEMORY_WORDS, *DISK_FULL_WORDS)
-    if found is not None and found.fault >= Fault.SYSTEM and rank.error and _message_has(rank, clearer):
+    if found is not None and found.fault >= GpuFault.SYSTEM and rank.error and _message_has(rank, clearer):
         return None
     return found
 
 
-def _vague(rank: RankReport) -> bool:
+def _is_ambiguous(rank: RankReport) -> bool:
     """Return whether another rank's failure may have caused this one's. NCCL reports some lost peers as system errors."""
-    return (found := _gpu_error(rank)) is not None and found.fault >= Fault.SYSTEM
+    return (found := _gpu_error(rank)) is not None and found.fault >= GpuFault.SYSTEM
 
 
-def _by_gpu_error(rank: RankReport, found: Finding) -> Verdict:
-    kind, cause, _ = gpu_faults.MEANINGS[Fault.LOST_PEER if secondary(rank) else found.fault]
-    evidence, excerpt = gpu_faults.evidence(rank, found), gpu_faults.excerpt(rank, found)
+def _judge_gpu_error(rank: RankReport, found: GpuFaultMatch) -> FailureVerdict:
+    kind, cause, _ = gpu_faults.MEANINGS[GpuFault.LOST_PEER if is_secondary_failure(rank) else found.fault]
+    evidence, excerpt = gpu_faults.describe_gpu_fault(rank, found), gpu_faults.extract_excerpt(rank, found)
     # Kernels run behind the script, so one error shows at changing places. Running out of memory does not.
-    signature = f"{rank.error.type} at {rank.error.place}" if rank.error and found.fault is Fault.MEMORY else found.text
-    return Verdict(kind, cause, rank.rank, evidence, signature, rank.ended_at or 0.0, excerpt, rank.exit_code, rank.signal)
+    signature = f"{rank.error.type} at {rank.error.place}" if rank.error and found.fault is GpuFault.MEMORY else found.text
+    return FailureVerdict(kind, cause, rank.rank, evidence, signature, rank.ended_at or 0.0, excerpt, rank.exit_code, rank.signal)
 
 
-def _by_signal(rank: RankReport) -> Verdict:
+def _judge_signal(rank: RankReport) -> FailureVerdict:
     assert rank.signal is not None
     name = signals.Signals(rank.signal).name if rank.signal in set(signals.Signals) else f"signal {rank.signal}"
     who = f" rank {rank.rank}" if rank.signal in KILLS else ""  # a crash of the program may hit any rank
-    kind, cause, signature = FailureClass.INFRASTRUCTURE, Cause.SIGNAL, f"signal {name}{who}"
+    kind, cause, signature = FailureClass.INFRASTRUCTURE, FailureCause.SIGNAL, f"signal {name}{who}"
     how = f", sent by drill {rank.drill}" if rank.drill else ""
     if rank.signal == signals.SIGKILL and rank.oom_killed is not None and rank.drill != "kill":
-        kind, cause, signature = FailureClass.OUT_OF_MEMORY, Cause.OOM_KILLED, "oom_killed"
+        kind, cause, signature = FailureClass.OUT_OF_MEMORY, FailureCause.OOM_KILLED, "oom_killed"
         how = f": {rank.oom_killed}" + (f" (drill {rank.drill})" if rank.drill else "")
     evidence = f"rank {rank.rank} was killed by {name}{how}"
     at = rank.ended_at or 0.0
-    return Verdict(kind, cause, rank.rank, evidence, signature, at, rank.tail, signal=rank.signal, drill=rank.drill)
+    return FailureVerdict(kind, cause, rank.rank, evidence, signature, at, rank.tail, signal=rank.signal, drill=rank.drill)
 
 
-def _by_exit(rank: RankReport) -> Verdict:
+def _judge_exit(rank: RankReport) -> FailureVerdict:
     at = rank.ended_at or 0.0
     if rank.drill is not None and rank.exit_code == DRILL_EXIT_CODE:
         evidence = f"rank {rank.rank} exited with code {rank.exit_code}, injected by drill {rank.drill}"
-        return Verdict(
-            FailureClass.INFRASTRUCTURE, Cause.EXIT_CODE, rank.rank, evidence, "drill exit", at, rank.tail, rank.exit_code, drill=rank.drill
+        return FailureVerdict(
+            FailureClass.INFRASTRUCTURE,
+            FailureCause.EXIT_CODE,
+            rank.rank,
+            evidence,
+            "drill exit",
+            at,
+            rank.tail,
+            rank.exit_code,
+            drill=rank.drill,
         )
     error = rank.error
-    default_cause = Cause.EXCEPTION if error is not None else Cause.EXIT_CODE
+    default_cause = FailureCause.EXCEPTION if error is not None else FailureCause.EXIT_CODE
     kind, cause, how = next((k, c, h) for applies, k, c, h in CLASSES if applies(rank))
     more = how.format(oom_killed=rank.oom_killed, disk=rank.disk_full or "the error says so, but there is free space now")
     if error is None:
@@ -227,22 +250,22 @@ def _by_exit(rank: RankReport) -> Verdict:
         killed = f": its command was killed by {by_shell}" if by_shell else ""
         evidence = f"rank {rank.rank} exited with code {rank.exit_code}{killed}{more}"
         signature = f"{cause or 'exit code'} {rank.exit_code} rank {rank.rank}"
-        return Verdict(kind, cause or default_cause, rank.rank, evidence, signature, at, rank.tail, rank.exit_code)
+        return FailureVerdict(kind, cause or default_cause, rank.rank, evidence, signature, at, rank.tail, rank.exit_code)
     drill = rank.drill if rank.drill == "oom" and kind == FailureClass.OUT_OF_MEMORY else None
     evidence = f"rank {rank.rank} raised {error.summary}{more}"
     signature = f"{error.type} at {error.place}"
-    return Verdict(
+    return FailureVerdict(
         kind, cause or default_cause, rank.rank, evidence, signature, at, error.traceback[-8192:], rank.exit_code, rank.signal, drill
     )
 
 
-def _says(rank: RankReport, words: Sequence[str]) -> bool:
+def _mentions_any(rank: RankReport, words: Sequence[str]) -> bool:
     """Search the rank's exception, or its last log lines if there is none."""
     text = rank.error.message + rank.error.traceback if rank.error else rank.tail
     return any(w in text for w in words)
 
 
-def _printed(rank: RankReport, texts: Sequence[str]) -> bool:
+def _has_printed(rank: RankReport, texts: Sequence[str]) -> bool:
     return any(text in rank.tail or text in rank.last_words for text in texts)
 
 
@@ -264,46 +287,46 @@ def _is_disk_full(rank: RankReport) -> bool:
 
 # Classifies exceptions and exit codes; the first row that applies counts. Columns: condition, class, cause (None: "exception" or
 # "exit_code"), addition to the evidence.
-CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, Cause | None, str], ...] = (
+CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, FailureCause | None, str], ...] = (
     (
         lambda r: r.error is not None and r.error.raised_by_keepstep,
         FailureClass.INFRASTRUCTURE,
-        Cause.CANNOT_START,
+        FailureCause.CANNOT_START,
         "; the script had not started yet",
     ),
     (
         lambda r: r.exit_code == 0,
         FailureClass.USER,
-        Cause.EARLY_EXIT,
+        FailureCause.EARLY_EXIT,
         ", but its role must serve until the job ends; call keepstep.start()",
     ),
     # By its text, because full shared memory may have no room for the error report either.
-    (lambda r: _says(r, [f"{NoRoomForSnapshots.__name__}: "]), FailureClass.OUT_OF_MEMORY, None, f"; {UNPROTECTED}"),
+    (lambda r: _mentions_any(r, [f"{NoRoomForSnapshots.__name__}: "]), FailureClass.OUT_OF_MEMORY, None, f"; {UNPROTECTED}"),
     (lambda r: _type_is(r, OUT_OF_MEMORY_TYPES), FailureClass.OUT_OF_MEMORY, None, ""),
     (lambda r: r.error is not None and _message_has(r, OUT_OF_MEMORY_WORDS), FailureClass.OUT_OF_MEMORY, None, ""),
     (
-        lambda r: r.oom_killed is not None and (r.exit_code == 128 + signals.SIGKILL or _says(r, CHILD_KILLED)),
+        lambda r: r.oom_killed is not None and (r.exit_code == 128 + signals.SIGKILL or _mentions_any(r, CHILD_KILLED)),
         FailureClass.OUT_OF_MEMORY,
-        Cause.OOM_KILLED,
+        FailureCause.OOM_KILLED,
         ": {oom_killed}",
     ),
-    (_is_disk_full, FailureClass.DISK_FULL, Cause.DISK_FULL, "; disk full: {disk}"),
+    (_is_disk_full, FailureClass.DISK_FULL, FailureCause.DISK_FULL, "; disk full: {disk}"),
     (
         lambda r: _message_has(r, ADDRESS_IN_USE),
         FailureClass.INFRASTRUCTURE,
         None,
         " (the port is in use. If your script sets it, use another port, or 0 for any free one)",
     ),
-    (lambda r: _type_is(r, STALE_STATE_TYPES), FailureClass.INFRASTRUCTURE, Cause.STALE_STATE, ""),
-    (lambda r: all(_says(r, [words]) for words in KERAS_3_FIT_WORDS), FailureClass.USER, None, f". {KERAS_3_FIT}"),
-    (secondary, FailureClass.UNKNOWN, None, ""),
+    (lambda r: _type_is(r, STALE_STATE_TYPES), FailureClass.INFRASTRUCTURE, FailureCause.STALE_STATE, ""),
+    (lambda r: all(_mentions_any(r, [words]) for words in KERAS_3_FIT_WORDS), FailureClass.USER, None, f". {KERAS_3_FIT}"),
+    (is_secondary_failure, FailureClass.UNKNOWN, None, ""),
     (
-        lambda r: r.error is not None and _says(r, CHILD_KILLED),
+        lambda r: r.error is not None and _mentions_any(r, CHILD_KILLED),
         FailureClass.INFRASTRUCTURE,
         None,
         "; a signal killed one of its child processes",
     ),
     (lambda r: r.error is None and r.exit_code in _BY_SHELL, FailureClass.INFRASTRUCTURE, None, ""),
-    (lambda r: r.error is not None and r.error.is_internal, FailureClass.INTERNAL, Cause.INTERNAL_ERROR, f"; {OUR_BUG}"),
+    (lambda r: r.error is not None and r.error.is_internal, FailureClass.INTERNAL, FailureCause.INTERNAL_ERROR, f"; {OUR_BUG}"),
     (lambda r: True, FailureClass.USER, None, ""),
 )

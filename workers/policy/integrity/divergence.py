@@ -7,17 +7,30 @@ from dataclasses import dataclass, replace
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import LossRise
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.diagnosis.verdict import Verdict, failed, judge
-from workers.policy.integrity.rollback import NEAR_STEPS, abandon, count_tries, has_tried, keep_good, roll_back, stop_ruined
-from workers.policy.model.causes import Cause
+from workers.policy.diagnosis.verdict import FailureVerdict, has_failed, judge_failure
+from workers.policy.integrity.rollback import (
+    NEAR_STEPS,
+    abandon_states,
+    count_rollbacks,
+    has_tried_rollback,
+    keep_good_checkpoint,
+    roll_back,
+    stop_ruined,
+)
+from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
-from workers.policy.model.group import Group, Stage, Turn
-from workers.policy.model.observation import Observation
+from workers.policy.model.group import CoordinatorState, Group, Transition
+from workers.policy.model.observation import GroupObservation
 
 PATIENCE_STEPS, PATIENCE_S = 100, 600.0  # for a script to restore its weights; learning-rate finders usually make 100 steps in all
 _WEIGHTS = "keepstep:weights"  # in ``Generation.nonfinite``
-_MAY_RESTART = (Stage.TRAINING, Stage.FINISHING)
-_HAS_CHOSEN = (Stage.STAGING, Stage.LAUNCHING, Stage.CLOSING, Stage.ENDED)  # its next state, or its outcome
+_MAY_RESTART = (CoordinatorState.TRAINING, CoordinatorState.FINISHING)
+_HAS_CHOSEN = (
+    CoordinatorState.STAGING,
+    CoordinatorState.LAUNCHING,
+    CoordinatorState.CLOSING,
+    CoordinatorState.ENDED,
+)  # its next state, or its outcome
 
 
 @dataclass(frozen=True)
@@ -28,7 +41,7 @@ class _NanFinding:
     lag: int = 0  # steps by which the weights may have been NaN earlier
 
 
-def handle_divergence(group: Group, seen: Observation, now: float) -> Turn | None:
+def handle_divergence(group: Group, seen: GroupObservation, now: float) -> Transition | None:
     """Return what follows from new evidence. None: there is none. A study's trial reports NaN as its result."""
     abandoned = max((rollback.generation for rollback in group.protection.rollbacks), default=-1)
     if group.generation.number <= abandoned or group.spec.trial or group.stage in _HAS_CHOSEN:
@@ -55,13 +68,13 @@ def _may_recover(group: Group, ranks: list[RankReport]) -> bool:
     restart, affected = group.spec.restart, [rank for rank in ranks if rank.nan_since]
     if not affected or restart.stop_on_nan or restart.divergence == "warn":
         return False
-    if group.stage is not Stage.TRAINING or any(rank.failed_at or failed(rank) for rank in ranks):
+    if group.stage is not CoordinatorState.TRAINING or any(rank.failed_at or has_failed(rank) for rank in ranks):
         return False
     return not any(rank.ended_at or _has_lasted(group, rank) for rank in affected)
 
 
 def _has_lasted(group: Group, rank: RankReport) -> bool:
-    steps, tries = (rank.step or 0) - rank.nan_since, count_tries(group, Cause.NON_FINITE, rank.nan_since)
+    steps, tries = (rank.step or 0) - rank.nan_since, count_rollbacks(group, FailureCause.NON_FINITE, rank.nan_since)
     if steps >= PATIENCE_STEPS or tries > 1:  # NaN that makes the ranks hang would otherwise roll back forever
         return True
     return not tries and steps * (rank.step_seconds or 0.0) >= PATIENCE_S  # time alone never ends a job
@@ -74,13 +87,13 @@ def _mention_nan(group: Group, ranks: list[RankReport], now: float) -> Group | N
         return None
     result = f"The script has up to {PATIENCE_STEPS} steps to restore them" if rank.nan_since else "The script has restored them"
     text = f"the weights of rank {rank.rank} were NaN at step {rank.nan_step}. {result}"
-    return group.with_generation(nonfinite=(*group.generation.nonfinite, _WEIGHTS)).say(now, Reason.NON_FINITE, text, rank.rank)
+    return group.with_generation(nonfinite=(*group.generation.nonfinite, _WEIGHTS)).with_event(now, Reason.NON_FINITE, text, rank.rank)
 
 
-def _saves_good_state(group: Group, seen: Observation, bad_step: int) -> bool:
+def _saves_good_state(group: Group, seen: GroupObservation, bad_step: int) -> bool:
     """Return whether stopping the ranks now would abandon the write of the checkpoint that the rollback needs."""
     is_saving = any(isinstance(task, SaveCheckpoint) and task.step < bad_step for task in seen.tasks)
-    return is_saving and group.stage is Stage.TRAINING and not any(rank.ended_at or rank.failed_at for rank in group.ranks)
+    return is_saving and group.stage is CoordinatorState.TRAINING and not any(rank.ended_at or rank.failed_at for rank in group.ranks)
 
 
 def _find_in_samples(ranks: list[RankReport]) -> _NanFinding | None:
@@ -94,7 +107,9 @@ def _find_in_samples(ranks: list[RankReport]) -> _NanFinding | None:
 
 def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
     """A large buffer may hold NaN on purpose, so a ruined checkpoint needs two of three more signs."""
-    if not group.stored.checkpoints or not (ranks or group.stage is Stage.SAVING):  # a new coordinator waits for reports, if any can come
+    if not group.stored.checkpoints or not (
+        ranks or group.stage is CoordinatorState.SAVING
+    ):  # a new coordinator waits for reports, if any can come
         return None
     newest = group.stored.checkpoints[-1]
     if not newest.ruined or newest.generation != group.generation.number:
@@ -115,7 +130,7 @@ def _find_in_metrics(group: Group, ranks: list[RankReport]) -> _NanFinding | Non
     if first is None or first.nonfinite_since is None:
         return None
     is_suspect = first.nonfinite_since > max(first.finite_step or 0, (first.restored or 0) + 1) and _has_snapshots(group)
-    has_failed = is_suspect and (verdict := judge(ranks)) is not None and verdict.kind is FailureClass.USER and not verdict.drill
+    has_failed = is_suspect and (verdict := judge_failure(ranks)) is not None and verdict.kind is FailureClass.USER and not verdict.drill
     if not (group.spec.restart.stop_on_nan or has_failed):
         return None
     names = ", ".join(name for name, _ in first.nonfinite)
@@ -127,23 +142,25 @@ def _has_snapshots(group: Group) -> bool:
     return any(rank.restored_at and not rank.has_stepped_down for rank in group.ranks)
 
 
-def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Turn:
-    verdict = Verdict(FailureClass.USER, Cause.NON_FINITE, nan.rank, nan.evidence, Cause.NON_FINITE.value, now)
+def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
+    verdict = FailureVerdict(FailureClass.USER, FailureCause.NON_FINITE, nan.rank, nan.evidence, FailureCause.NON_FINITE.value, now)
     good_step = nan.step - 1 - nan.lag
     if group.spec.restart.divergence == "warn" and not group.spec.restart.stop_on_nan:
-        group = keep_good(group.with_log(nan_generation=group.generation.number), good_step)
-        return group.say(now, EventReason.DIVERGED, f"{nan.evidence}. The job goes on, because it has `restart.divergence: warn`", nan.rank)
+        group = keep_good_checkpoint(group.with_log(nan_generation=group.generation.number), good_step)
+        return group.with_event(
+            now, EventReason.DIVERGED, f"{nan.evidence}. The job goes on, because it has `restart.divergence: warn`", nan.rank
+        )
     group = replace(group, checkpointing=replace(group.checkpointing, missed=False))  # the repeated steps bring that checkpoint
     if group.stage not in _MAY_RESTART:
-        group = group.say(now, EventReason.DIVERGED, f"{nan.evidence}. The next start goes back to an earlier checkpoint", nan.rank)
-        return abandon(group, verdict.cause, good_step, nan.step)
+        group = group.with_event(now, EventReason.DIVERGED, f"{nan.evidence}. The next start goes back to an earlier checkpoint", nan.rank)
+        return abandon_states(group, verdict.cause, good_step, nan.step)
     if not _has_snapshots(group):
         return stop_ruined(group, now, verdict, good_step, Reason.NON_FINITE, "KeepStep has no snapshots of it, so it cannot roll back")
-    if has_tried(group, verdict.cause, nan.step):
+    if has_tried_rollback(group, verdict.cause, nan.step):
         why = "a rollback has not helped. Check the data and the learning rate there. If you expect NaN, set restart.divergence=warn"
         return stop_ruined(group, now, verdict, nan.step - 1, Reason.NON_FINITE, why)
     text = f"{nan.evidence}. KeepStep goes back to an earlier checkpoint and tries once more. If the NaN returns, the job stops"
-    return roll_back(group.say(now, EventReason.DIVERGED, text, nan.rank), now, verdict, good_step, nan.step)
+    return roll_back(group.with_event(now, EventReason.DIVERGED, text, nan.rank), now, verdict, good_step, nan.step)
 
 
 def _had_alarm(group: Group, rise: LossRise) -> bool:
@@ -152,20 +169,20 @@ def _had_alarm(group: Group, rise: LossRise) -> bool:
     return rise.is_from_history and (is_known or not _has_snapshots(group))
 
 
-def _handle_rise(group: Group, rise: LossRise, now: float) -> Turn:
+def _handle_rise(group: Group, rise: LossRise, now: float) -> Transition:
     group = group.with_log(last_rise=(rise.generation, max(rise.bad_step, rise.good_step)))
     evidence = f"`{rise.metric}` rose from {rise.old:.4g} to {rise.new:.4g} after step {rise.good_step}, and has stayed high"
     if not _has_snapshots(group):
-        return group.say(now, EventReason.DIVERGED, f"{evidence}. KeepStep has no checkpoints of this job, so keep one of your own")
-    if has_tried(group, Cause.LOSS_RISE, rise.good_step):
+        return group.with_event(now, EventReason.DIVERGED, f"{evidence}. KeepStep has no checkpoints of this job, so keep one of your own")
+    if has_tried_rollback(group, FailureCause.LOSS_RISE, rise.good_step):
         evidence += ". A rollback has not helped"
     elif group.spec.restart.divergence == "roll_back" and group.stage in _MAY_RESTART:
-        group = group.say(now, EventReason.DIVERGED, f"{evidence}. KeepStep goes back to an earlier checkpoint and tries once more")
-        verdict = Verdict(FailureClass.USER, Cause.LOSS_RISE, None, evidence, Cause.LOSS_RISE.value, now)
+        group = group.with_event(now, EventReason.DIVERGED, f"{evidence}. KeepStep goes back to an earlier checkpoint and tries once more")
+        verdict = FailureVerdict(FailureClass.USER, FailureCause.LOSS_RISE, None, evidence, FailureCause.LOSS_RISE.value, now)
         return roll_back(group, now, verdict, rise.good_step, rise.bad_step)
     job = group.spec.job_id
     text = (
         f"{evidence}. The job goes on, and keeps its last checkpoint from before, if it has one: see `keepstep checkpoints {job}`. "
         f"To go back there, end the job, and run `keepstep retry {job} --step STEP` with other settings"
     )
-    return keep_good(group, rise.good_step).say(now, EventReason.DIVERGED, text)
+    return keep_good_checkpoint(group, rise.good_step).with_event(now, EventReason.DIVERGED, text)

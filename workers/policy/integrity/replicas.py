@@ -13,21 +13,21 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
 
-from keepstep.protocol.replicas import Occasion, ReplicaDigest
+from keepstep.protocol.replicas import DigestOccasion, ReplicaDigest
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass
-from workers.policy.diagnosis.verdict import Verdict
-from workers.policy.integrity.rollback import NEAR_STEPS, abandon, keep_good, roll_back
-from workers.policy.model.causes import Cause
+from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.integrity.rollback import NEAR_STEPS, abandon_states, keep_good_checkpoint, roll_back
+from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import DifferenceNamed, NameDifference, SeparateReplicas
-from workers.policy.model.group import REPEAT_S, Decision, Group, Stage
-from workers.policy.model.observation import Observation, all_stopped, holders
-from workers.policy.model.replica_state import Difference, Remedy
-from workers.policy.snapshots.inheritance import drop_stale, has_inherited, lineages
+from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision
+from workers.policy.model.observation import GroupObservation, are_all_ranks_stopped, list_state_holders
+from workers.policy.model.replica_state import ReplicaDifference, ReplicaRemedy
+from workers.policy.snapshots.inheritance import drop_stale_snapshots, has_inherited, list_lineages
 
-Digests = Mapping[ReplicaDigest, list[int]]  # of one step, with their ranks
+RanksByDigest = Mapping[ReplicaDigest, list[int]]  # of one step, with their ranks
 ACCIDENT = "They agreed before, so the hardware may have made an error. KeepStep repeats the steps since the last checkpoint"
 SCRIPT = (
     "{why}, so `{command}` probably trains another model on each rank. Training goes on, and KeepStep saves each rank's own copy from now "
@@ -40,7 +40,7 @@ UNCOMPARED = ". Its replicas were not compared in full, because the ranks had en
 SEPARATING_S = 60.0  # ranks that train on for this long without separate snapshots cannot take them, as for lack of memory
 
 
-def judge_digests(digests: Digests, ranks_per_node: int, may_repair: bool) -> Difference | None:
+def judge_digests(digests: RanksByDigest, ranks_per_node: int, may_repair: bool) -> ReplicaDifference | None:
     """Return how the replicas of one step differ. None if they agree, or cannot be compared."""
     by_value: dict[int, list[int]] = defaultdict(list)
     for digest, ranks in digests.items():
@@ -51,22 +51,22 @@ def judge_digests(digests: Digests, ranks_per_node: int, may_repair: bool) -> Di
     outliers = [rank for ranks in others for rank in ranks]
     has_majority = len(usual) > len(outliers)
     first, occasions = next(iter(digests)), {digest.occasion for digest in digests}
-    found = Difference(first.generation, first.step, (min(usual), min(outliers)), Remedy.SEPARATE)
-    if Occasion.EDITED in occasions:
-        return replace(found, remedy=Remedy.SKIP_STEP) if first.separate_from is None else None
-    if occasions == {Occasion.LOCAL_STEPS}:
+    found = ReplicaDifference(first.generation, first.step, (min(usual), min(outliers)), ReplicaRemedy.SEPARATE)
+    if DigestOccasion.EDITED in occasions:
+        return replace(found, remedy=ReplicaRemedy.SKIP_STEP) if first.separate_from is None else None
+    if occasions == {DigestOccasion.LOCAL_STEPS}:
         return found
-    if Occasion.FIRST_STEPS in occasions:
+    if DigestOccasion.FIRST_STEPS in occasions:
         return replace(found, why_script="They differ from the first steps")
     if not may_repair or first.separate_from is not None:
         return replace(found, why_script="They differ again after a restart")
     if len(others) > 1 and not has_majority:
         return replace(found, why_script="Most ranks differ")
     is_one_node = len({rank // ranks_per_node for rank in outliers}) == 1  # a restart from memory spreads an error over its node
-    return replace(found, remedy=Remedy.ROLL_BACK, outlier=min(outliers) if has_majority and is_one_node else None)
+    return replace(found, remedy=ReplicaRemedy.ROLL_BACK, outlier=min(outliers) if has_majority and is_one_node else None)
 
 
-def compare_replicas(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[NameDifference, ...]]:
+def compare_replicas(group: Group, seen: GroupObservation, now: float) -> tuple[Group, tuple[NameDifference, ...]]:
     """Follow the digests that the agents report. Return also the task to start."""
     for result in seen.results:
         if isinstance(result, DifferenceNamed):
@@ -78,8 +78,8 @@ def compare_replicas(group: Group, seen: Observation, now: float) -> tuple[Group
     for step, digests in _choose_comparable(group, seen, by_step):
         if group.replicas.compares(step) and (found := judge_digests(digests, group.spec.resources.processes_per_node, _may_repair(group))):
             group = group.with_replicas(difference=replace(found, found_at=now))
-            if found.remedy is Remedy.ROLL_BACK and group.stage is Stage.STOPPING:  # the ranks restart anyway
-                group = abandon(group, Cause.REPLICAS_DIFFER, step - 1, step)
+            if found.remedy is ReplicaRemedy.ROLL_BACK and group.stage is CoordinatorState.STOPPING:  # the ranks restart anyway
+                group = abandon_states(group, FailureCause.REPLICAS_DIFFER, step - 1, step)
     if (found := group.replicas.difference) is None:
         return group, ()
     if found.separate_from is None and not found.stage_is_unsaved:
@@ -88,27 +88,27 @@ def compare_replicas(group: Group, seen: Observation, now: float) -> tuple[Group
     return group, () if found.evidence or task in seen.tasks else (task,)
 
 
-def _collect_digests(group: Group, seen: Observation, of_samples: bool = False) -> Mapping[int, Digests]:
+def _collect_digests(group: Group, seen: GroupObservation, of_samples: bool = False) -> Mapping[int, RanksByDigest]:
     by_step: dict[int, dict[ReplicaDigest, list[int]]] = defaultdict(dict)
     generation = _find_generation(group, seen)
-    for status in (agent.status for agent in holders(group, seen) if agent.status):
+    for status in (agent.status for agent in list_state_holders(group, seen) if agent.status):
         for digest, ranks in status.replica_samples if of_samples else status.replicas:
             if digest.generation == generation:
                 by_step[digest.step].setdefault(digest, []).extend(ranks)
     return by_step
 
 
-def _find_generation(group: Group, seen: Observation) -> int | None:
+def _find_generation(group: Group, seen: GroupObservation) -> int | None:
     """Return the generation whose state the nodes hold, maybe of a lost attempt. None if it is unknown or abandoned."""
     generation = group.generation.number
     if group.restore is None and has_inherited(group, seen):
-        if not all_stopped(seen) or drop_stale(group, seen):
+        if not are_all_ranks_stopped(seen) or drop_stale_snapshots(group, seen):
             return None
-        _, generation = max(lineage.generation for lineage in lineages(seen))
+        _, generation = max(lineage.generation for lineage in list_lineages(seen))
     return None if any(generation <= rollback.generation for rollback in group.protection.rollbacks[-1:]) else generation
 
 
-def _choose_comparable(group: Group, seen: Observation, by_step: Mapping[int, Digests]) -> list[tuple[int, Digests]]:
+def _choose_comparable(group: Group, seen: GroupObservation, by_step: Mapping[int, RanksByDigest]) -> list[tuple[int, RanksByDigest]]:
     """Return the steps that all ranks have digested. After the ranks have stopped, nothing more comes, so parts and samples count too."""
     complete = {step: digests for step, digests in by_step.items() if _is_complete(group, digests)}
     present = (agent.status for agent in seen.agents if agent.status and agent.missing_since is None and not agent.node_lost)
@@ -118,24 +118,28 @@ def _choose_comparable(group: Group, seen: Observation, by_step: Mapping[int, Di
     return sorted(complete.items()) + [(step, digests) for step, digests in others if step not in complete and step > _stored_step(group)]
 
 
-def _is_complete(group: Group, digests: Digests) -> bool:
+def _is_complete(group: Group, digests: RanksByDigest) -> bool:
     return sum(map(len, digests.values())) >= group.spec.world_size
 
 
-def _has_separate(by_step: Mapping[int, Digests]) -> bool:
+def _has_separate(by_step: Mapping[int, RanksByDigest]) -> bool:
     return any(digest.separate_from is not None for digests in by_step.values() for digest in digests)
 
 
-def is_uncompared(group: Group, seen: Observation, step: int) -> bool:
+def is_uncompared(group: Group, seen: GroupObservation, step: int) -> bool:
     """Return whether a checkpoint stores replicas once, although not all ranks have digested them."""
     by_step = _collect_digests(group, seen)
-    statuses = [agent.status for agent in holders(group, seen) if agent.status]
+    statuses = [agent.status for agent in list_state_holders(group, seen) if agent.status]
     is_unknown = group.roster.needs_copy and group.spec.world_size > 1 and not any(status.sketches for status in statuses)
     has_replicas = is_unknown or any(status.replicas or status.replica_samples for status in statuses)  # a holder has only the samples
-    return has_replicas and group.stage is not Stage.TRAINING and not (_has_separate(by_step) or _is_complete(group, by_step.get(step, {})))
+    return (
+        has_replicas
+        and group.stage is not CoordinatorState.TRAINING
+        and not (_has_separate(by_step) or _is_complete(group, by_step.get(step, {})))
+    )
 
 
-def note_uncompared(group: Group, seen: Observation, restore: RestoreOrder) -> Group:
+def note_uncompared(group: Group, seen: GroupObservation, restore: RestoreOrder) -> Group:
     """Remember whether ranks restore arrays of other ranks without a full comparison. No later digest could show that these differed."""
     stored = _stored_step(group)
     is_shared = restore.source is Source.PEER or group.spec.resources.processes_per_node > 1
@@ -151,11 +155,11 @@ def _stored_step(group: Group) -> int:
 
 def _may_repair(group: Group) -> bool:
     """Return whether a checkpoint has shown that the last repair worked."""
-    repaired = [rollback.bad_step for rollback in group.protection.rollbacks if rollback.cause == Cause.REPLICAS_DIFFER]
+    repaired = [rollback.bad_step for rollback in group.protection.rollbacks if rollback.cause == FailureCause.REPLICAS_DIFFER]
     return not group.replicas.blames_script and all(step <= _stored_step(group) for step in repaired[-1:])
 
 
-def _follow_separation(group: Group, found: Difference, by_step: Mapping[int, Digests], now: float) -> Difference:
+def _follow_separation(group: Group, found: ReplicaDifference, by_step: Mapping[int, RanksByDigest], now: float) -> ReplicaDifference:
     """Add the step from which all ranks save their whole replica, or that they got the order just too late for their stage."""
     pairs = (pair for step in sorted(by_step, reverse=True) for pair in by_step[step].items())
     oldest = {rank: digest for digest, ranks in pairs if digest.separate_from is not None for rank in ranks}
@@ -182,43 +186,45 @@ def _announce(group: Group, arrays: str, now: float) -> Group:
         return group
     evidence = f"at step {found.step}, the replica of rank {found.ranks[1]} differs from that of rank {found.ranks[0]}{arrays}"
     group = group.with_replicas(difference=replace(found, evidence=evidence))
-    if found.remedy is Remedy.SKIP_STEP:
-        return group.say(now, EventReason.CHECKPOINT_FAILED, EDITED.format(step=found.step))
-    if found.remedy is Remedy.ROLL_BACK:
-        return group.say(now, EventReason.REPLICAS_DIFFER, f"{evidence}. {ACCIDENT}", found.outlier)
+    if found.remedy is ReplicaRemedy.SKIP_STEP:
+        return group.with_event(now, EventReason.CHECKPOINT_FAILED, EDITED.format(step=found.step))
+    if found.remedy is ReplicaRemedy.ROLL_BACK:
+        return group.with_event(now, EventReason.REPLICAS_DIFFER, f"{evidence}. {ACCIDENT}", found.outlier)
     if group.replicas.blames_script or not found.why_script:
         return group
     agreed = "a state from before they differed"
     if found.separate_from != 0:  # otherwise an earlier attempt has kept that one
-        group = keep_good(group, found.step - 1)
+        group = keep_good_checkpoint(group, found.step - 1)
         agreed = f"the checkpoint of step {_stored_step(group)}, which KeepStep keeps" if _stored_step(group) else "the start"
     advice = SCRIPT.format(why=found.why_script, command=" ".join(group.spec.command)[:100], agreed=agreed)
-    return group.with_replicas(blames_script=True).say(now, EventReason.REPLICAS_DIFFER, f"{evidence}. {advice}")
+    return group.with_replicas(blames_script=True).with_event(now, EventReason.REPLICAS_DIFFER, f"{evidence}. {advice}")
 
 
-def repair_replicas(group: Group, now: float) -> Decision | None:
+def repair_replicas(group: Group, now: float) -> GroupDecision | None:
     """Roll all ranks back after an accident, whose gradients have reached them all, or to get a final checkpoint. None: no need."""
     found = group.replicas.difference
     if (
         found is None
         or found.generation != group.generation.number
-        or not (found.remedy is Remedy.ROLL_BACK or _ends_unsaved(group, found))
+        or not (found.remedy is ReplicaRemedy.ROLL_BACK or _ends_unsaved(group, found))
     ):
         return None
     if not found.evidence:
-        return Decision(group, (), "NamingDifference", now + REPEAT_S)
-    verdict = Verdict(FailureClass.INFRASTRUCTURE, Cause.REPLICAS_DIFFER, found.outlier, found.evidence, "replicas_differ", now)
-    if found.remedy is Remedy.SEPARATE:
-        verdict = Verdict(FailureClass.USER, Cause.REPLICAS_UNSAVED, None, UNSAVED, "replicas_unsaved", now)
+        return GroupDecision(group, (), "NamingDifference", now + REPEAT_S)
+    verdict = FailureVerdict(
+        FailureClass.INFRASTRUCTURE, FailureCause.REPLICAS_DIFFER, found.outlier, found.evidence, "replicas_differ", now
+    )
+    if found.remedy is ReplicaRemedy.SEPARATE:
+        verdict = FailureVerdict(FailureClass.USER, FailureCause.REPLICAS_UNSAVED, None, UNSAVED, "replicas_unsaved", now)
     return roll_back(group, now, verdict, found.step - 1, found.step)
 
 
-def _may_repeat(group: Group, found: Difference) -> bool:
+def _may_repeat(group: Group, found: ReplicaDifference) -> bool:
     """Return whether a repeat would help. It has ``SeparateReplicas`` from its start."""
-    return found.remedy is Remedy.SEPARATE and not (group.spec.trial or (group.restore and group.restore.separates_replicas))
+    return found.remedy is ReplicaRemedy.SEPARATE and not (group.spec.trial or (group.restore and group.restore.separates_replicas))
 
 
-def _ends_unsaved(group: Group, found: Difference) -> bool:
+def _ends_unsaved(group: Group, found: ReplicaDifference) -> bool:
     """Return whether the script or a stage has finished too soon for ``SeparateReplicas``."""
     if not _may_repeat(group, found):
         return False
@@ -226,10 +232,14 @@ def _ends_unsaved(group: Group, found: Difference) -> bool:
     return found.stage_is_unsaved or (len(early) == group.spec.world_size and group.replicas.bars(group.progress.best_step or 0))
 
 
-def separate_replicas(group: Group, seen: Observation) -> tuple[SeparateReplicas, ...]:
+def separate_replicas(group: Group, seen: GroupObservation) -> tuple[SeparateReplicas, ...]:
     """Return the order for replicas that go on differing, until all nodes have it."""
     found = group.replicas.difference
-    if found is None or (found.remedy, found.generation) != (Remedy.SEPARATE, group.generation.number):
+    if found is None or (found.remedy, found.generation) != (ReplicaRemedy.SEPARATE, group.generation.number):
         return ()
     is_missing = any(agent.status and not agent.status.separates_replicas for agent in seen.agents)
-    return (SeparateReplicas(group.generation.number),) if is_missing and group.stage in (Stage.TRAINING, Stage.ENDING) else ()
+    return (
+        (SeparateReplicas(group.generation.number),)
+        if is_missing and group.stage in (CoordinatorState.TRAINING, CoordinatorState.ENDING)
+        else ()
+    )

@@ -14,15 +14,15 @@ from keepstep.protocol.verification import SketchHeader
 from keepstep.reasons import EventReason
 from workers.contract.messages import Failure, FailureClass, RankReport
 from workers.policy.integrity.verification import is_worth_repeating
-from workers.policy.model.causes import Cause
+from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
 
 PAUSE_SHARE = 0.02  # of the time that the job has trained since its last error
 LONGEST_PAUSE_S = 180.0
 MAX_CRASH_RERUN_STEPS = 2
 MAX_FAILED_RERUNS = 2  # that crash before they reach the step. The repetition itself may be the cause
-ERRORS = (Cause.EXCEPTION, Cause.EXIT_CODE)
-CRASHES = (*ERRORS, Cause.SIGNAL, Cause.HANG)  # a node or the script may cause these
+ERRORS = (FailureCause.EXCEPTION, FailureCause.EXIT_CODE)
+CRASHES = (*ERRORS, FailureCause.SIGNAL, FailureCause.HANG)  # a node or the script may cause these
 CRASH_CLASSES = (FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN)
 SKIPPED = (
     "The script failed after step {step}, and its restart may have skipped the code that failed, such as an evaluation or a save. "
@@ -93,7 +93,7 @@ def settle_errors(group: Group, now: float, has_finished: bool = False) -> Group
             group = revoke_skip(group, step)  # unused, so the next such crash gets it
         elif not all(f.may_skip for f in group.history.failures if f.rerun_step == step):
             failed = group.history.incidents[-1].generation if group.history.incidents else group.generation.number - 1
-            group = group.say(now, EventReason.WORK_SKIPPED, SKIPPED.format(step=step, job=group.spec.job_id), generation=failed)
+            group = group.with_event(now, EventReason.WORK_SKIPPED, SKIPPED.format(step=step, job=group.spec.job_id), generation=failed)
         group = group.with_history(
             failures=tuple(replace(f, rerun_step=None) if f.rerun_step == step else f for f in group.history.failures)
         )

@@ -15,11 +15,17 @@ from keepstep.protocol.verification import SketchHeader, Verification
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.integrity.second_try import choose_rerun_base, is_crash_untested, revoke_skip
-from workers.policy.integrity.verification import MAX_REPEAT_SECONDS, find_exemption, is_proven, last_clear_verdict, repeat_base
-from workers.policy.model.checkpoint_actions import Unpin
-from workers.policy.model.group import Group, Stage
-from workers.policy.model.observation import Observation, holders
-from workers.policy.snapshots.restore_plan import is_in_all_slots, older_states
+from workers.policy.integrity.verification import (
+    MAX_REPEAT_SECONDS,
+    choose_repeat_base,
+    find_exemption,
+    is_resume_proven,
+    last_clear_verdict,
+)
+from workers.policy.model.checkpoint_actions import UnpinSnapshots
+from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.observation import GroupObservation, list_state_holders
+from workers.policy.snapshots.restore_plan import find_older_states, is_in_all_slots
 
 NO_BASE = f"KeepStep goes back only if a snapshot lies right before an update, at most one step or {MAX_REPEAT_SECONDS:.0f} s earlier"
 INTERRUPTED = "The last restart had already tried to repeat a step, so this one took the newest state"
@@ -28,10 +34,10 @@ STALE_FILES = (
     "The ranks went back to step {base} to verify a resume, and ended before step {newest}. The state of step {newest} is not affected. "
     "Check the files that your script writes in these steps, such as a best model: they may be stale or incomplete"
 )
-_RANKS_RUN = (Stage.LAUNCHING, Stage.TRAINING, Stage.ENDING)
+_RANKS_RUN = (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING, CoordinatorState.ENDING)
 
 
-def plan_repeat(group: Group, seen: Observation, newest: RestoreOrder, now: float) -> tuple[Group, RestoreOrder]:
+def plan_repeat(group: Group, seen: GroupObservation, newest: RestoreOrder, now: float) -> tuple[Group, RestoreOrder]:
     """Return what to restore and to hold in memory, given the ``newest`` state."""
     group = group.with_verification(obstacle="")
     uses_slots = newest.source in (Source.MEMORY, Source.PEER) and newest.world_size is None
@@ -39,30 +45,30 @@ def plan_repeat(group: Group, seen: Observation, newest: RestoreOrder, now: floa
         if uses_slots and (unsaved == newest.step or (unsaved < newest.step and is_in_all_slots(group, seen, unsaved))):
             return group.with_verification(obstacle=STILL_HELD), replace(newest, held_step=unsaved)
         text = f"step {unsaved}, the state from before the resume that differed, left the nodes' memory before it could be saved"
-        group = group.say(now, EventReason.CHECKPOINT_FAILED, text)
+        group = group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
         group = group.with_stored(kept_step=None) if group.stored.kept_step == unsaved else group
     group = group.with_verification(differing_step=None)
     if not uses_slots or find_exemption(group, newest):
         return group, newest
     headers = _list_sketches(group, seen)
-    older = older_states(group, seen, newest) if headers else {}
+    older = find_older_states(group, seen, newest) if headers else {}
     usable = [header for header in headers if header.base_step in older]
     if (base := choose_rerun_base(group, newest.step, usable)) is not None:
         return group, replace(older[base], newest_step=newest.step, held_step=newest.step)
     if any(header.base_step == newest.step for header in headers):
         return group, replace(newest, held_step=newest.step)
-    if is_proven(group, headers):
+    if is_resume_proven(group, headers):
         return group, newest
     if group.restore is not None and group.restore.newest_step == newest.step:
         return group.with_verification(obstacle=INTERRUPTED), newest
-    base = repeat_base(group, newest.step, usable)
+    base = choose_repeat_base(group, newest.step, usable)
     if base is None:
         return group.with_verification(obstacle=NO_BASE), newest
     return group, replace(older[base], newest_step=newest.step, held_step=newest.step)
 
 
-def _list_sketches(group: Group, seen: Observation) -> list[SketchHeader]:
-    headers = (header for agent in holders(group, seen) if agent.status for header in agent.status.sketches)
+def _list_sketches(group: Group, seen: GroupObservation) -> list[SketchHeader]:
+    headers = (header for agent in list_state_holders(group, seen) if agent.status for header in agent.status.sketches)
     return [header for header in headers if header.world_size == group.spec.world_size]
 
 
@@ -95,9 +101,9 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
     steps = [rank.step or 0 for rank in restored if rank.first_step_at or rank.exit_code != 0]  # the others have skipped their loop
     if all(step >= restore.newest_step for step in steps):
         return group
-    if group.stage is Stage.STOPPING and is_crash_untested(group, restore.newest_step):
+    if group.stage is CoordinatorState.STOPPING and is_crash_untested(group, restore.newest_step):
         return revoke_skip(group, restore.newest_step)  # the next start writes these files again, or warns
-    return group.say(now, EventReason.WORK_SKIPPED, STALE_FILES.format(base=restore.step, newest=restore.newest_step))
+    return group.with_event(now, EventReason.WORK_SKIPPED, STALE_FILES.format(base=restore.step, newest=restore.newest_step))
 
 
 def is_doubtful_repeat(group: Group, step: int) -> bool:
@@ -119,19 +125,21 @@ def has_hold_cost_checkpoint(group: Group) -> bool:
     return tried < (group.generation.number, due) and all((rank.step or 0) > due + 1 for rank in group.ranks)  # a pin may be one step late
 
 
-def is_only_held(group: Group, seen: Observation) -> bool:
+def is_only_held(group: Group, seen: GroupObservation) -> bool:
     """Return whether a rank has pinned the held step, and that is not meant for a checkpoint."""
     held = group.restore.held_step if group.restore else None
-    needed = group.step_to_keep if group.stage is Stage.ENDING else group.verification.differing_step  # no restore test follows then
+    needed = (
+        group.step_to_keep if group.stage is CoordinatorState.ENDING else group.verification.differing_step
+    )  # no restore test follows then
     if held is None or held == needed:
         return False
     return any(held in agent.status.pinned.values() for agent in seen.agents if agent.status)
 
 
-def release_held(group: Group, seen: Observation) -> tuple[Unpin, ...]:
+def release_held(group: Group, seen: GroupObservation) -> tuple[UnpinSnapshots, ...]:
     """Let the ranks overwrite the held step once the resume has a verdict that does not need it."""
     if group.verification.is_pending or not is_only_held(group, seen):
         return ()
     assert group.restore is not None
     assert group.restore.held_step is not None
-    return (Unpin((group.restore.held_step,)),)
+    return (UnpinSnapshots((group.restore.held_step,)),)

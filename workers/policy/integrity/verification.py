@@ -10,8 +10,8 @@ from keepstep.protocol.verification import SketchHeader, Verification
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import Incident, RankReport, ResumeResult
-from workers.policy.model.group import KEPT_INCIDENTS, Group, Stage
-from workers.policy.model.observation import Note, Observation
+from workers.policy.model.group import KEPT_INCIDENTS, CoordinatorState, Group
+from workers.policy.model.observation import AgentEvent, GroupObservation
 
 MAX_REPEAT_SECONDS = 10.0  # for several steps. A single step may take any time
 VERDICT_S = 30.0  # of new steps; a rank that has no verdict by then could not write it
@@ -22,7 +22,7 @@ REMEDY = (
 _BEST_FIRST = (Verification.EXACT, Verification.CLOSE, Verification.UNVERIFIED, Verification.DIFFERS)
 
 
-def is_proven(group: Group, headers: Collection[SketchHeader]) -> bool:
+def is_resume_proven(group: Group, headers: Collection[SketchHeader]) -> bool:
     """Return whether a resume of this job and stage has passed, according to the newest sketches."""
     if last_clear_verdict(group) is Verification.DIFFERS:  # the sketches that say so may be lost with their node
         return False
@@ -37,11 +37,11 @@ def last_clear_verdict(group: Group) -> Verification | None:
     return next((verdict for verdict in verdicts if verdict not in (None, Verification.UNVERIFIED)), None)
 
 
-def repeat_base(group: Group, newest_step: int, headers: Collection[SketchHeader]) -> int | None:
+def choose_repeat_base(group: Group, newest_step: int, headers: Collection[SketchHeader]) -> int | None:
     """Return the older step to resume from on purpose, or None to resume from ``newest_step``.
 
     ``headers``: the sketches, of any ranks, of the states that can be restored."""
-    if is_proven(group, headers) or any(header.base_step == newest_step for header in headers):
+    if is_resume_proven(group, headers) or any(header.base_step == newest_step for header in headers):
         return None
     return max((header.base_step for header in headers if is_worth_repeating(header, newest_step)), default=None)
 
@@ -87,7 +87,7 @@ def begin_resume(group: Group, restore: RestoreOrder) -> Group:
     return group.with_verification(resumes=resumes[-KEPT_INCIDENTS:])
 
 
-def judge_resume(group: Group, seen: Observation, now: float, is_over: bool = False) -> Group:
+def judge_resume(group: Group, seen: GroupObservation, now: float, is_over: bool = False) -> Group:
     """Give the newest resume its verdict once that is known. ``is_over``: its generation has ended."""
     if not group.verification.is_pending:
         return group
@@ -95,7 +95,7 @@ def judge_resume(group: Group, seen: Observation, now: float, is_over: bool = Fa
     by_node = (agent.status.verdict for agent in seen.agents if agent.status)
     merged = merge_verdicts([each for each in by_node if each and each.worst.generation == generation])
     is_known = merged is not None and (merged.answered >= group.spec.world_size or merged.worst.verification is Verification.DIFFERS)
-    is_awaited = any(map(_lacks_verdict, group.history.incidents)) or group.stage is Stage.ENDED
+    is_awaited = any(map(_lacks_verdict, group.history.incidents)) or group.stage is CoordinatorState.ENDED
     if not (
         is_known or (is_over and is_awaited) or (group.generation.training and group.ranks and all(map(_is_past_verdict, group.ranks)))
     ):
@@ -125,16 +125,16 @@ def _conclude(group: Group, now: float, verification: Verification, detail: str)
     group = group.with_verification(resumes=(*earlier, replace(resume, verification=verification, verification_detail=detail)))
     if verification is not Verification.DIFFERS:
         reason = EventReason.RESUME_VERIFIED if verification.has_passed else EventReason.RESUME_UNVERIFIED
-        return group.say(now, reason, detail, generation=resume.generation)
+        return group.with_event(now, reason, detail, generation=resume.generation)
     restore = group.restore
     if restore is not None and (step := restore.reached_step if restore.source is Source.STORAGE else restore.held_step):
         group = group.with_stored(kept_step=group.stored.kept_step or step).with_verification(differing_step=restore.held_step)
         which = "the restart" if group.stored.kept_step == restore.reached_step else "the first such restart"
         detail += f". KeepStep keeps the state from before {which} as the checkpoint of step {group.stored.kept_step}"
-    return group.say(now, EventReason.RESUME_DIFFERS, f"{detail}. {REMEDY}", generation=resume.generation)
+    return group.with_event(now, EventReason.RESUME_DIFFERS, f"{detail}. {REMEDY}", generation=resume.generation)
 
 
-def is_needless_jump(group: Group, note: Note) -> bool:
+def is_needless_jump(group: Group, note: AgentEvent) -> bool:
     """Return whether a note guesses from the curve about a resume for which a repeated step has the answer."""
     answered = (resume for resume in group.verification.resumes if resume.verification not in (None, Verification.UNVERIFIED))
     return note.reason == EventReason.CURVE_JUMPED and any(note.generation == resume.generation - 1 for resume in answered)

@@ -13,18 +13,18 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason
 from workers.contract.messages import NodePlace, NodeReport
-from workers.policy.membership.lost_nodes import losses
-from workers.policy.model.group import Group, Stage
-from workers.policy.model.membership import Roster, Spare
-from workers.policy.model.observation import AGENT_RETURN_S, AgentSeen, Observation
+from workers.policy.membership.lost_nodes import find_lost_nodes
+from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.membership import GroupMembership, SpareNode
+from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, GroupObservation
 
 SHUN_S = 600.0  # a node that failed the job is not granted to it again for this long
 SHORT_SHUN_S = 30.0  # or for this long, if the job stands still and no other node comes
 
-Lineup = tuple[NodePlace, ...]
+ActiveNodes = tuple[NodePlace, ...]
 
 
-def keep_roster(group: Group, seen: Observation, now: float) -> Group:
+def update_membership(group: Group, seen: GroupObservation, now: float) -> Group:
     """Accept granted nodes as spares, record which nodes must go, and retire spares that are unfit or not needed."""
     roster = group.roster
     if seen.grant is not None:
@@ -32,14 +32,14 @@ def keep_roster(group: Group, seen: Observation, now: float) -> Group:
             if place.index in seen.grant.draining and place.index not in roster.draining:
                 text = f"node {place.label} is being drained, so the job will leave it. `keepstep node get {place.label}` says why"
                 text = text if seen.grant.vacate is None else f"the job will leave node {place.label}, because {seen.grant.vacate.why}"
-                group = group.say(now, EventReason.NODES_CHANGING, text)
+                group = group.with_event(now, EventReason.NODES_CHANGING, text)
         if seen.grant.vacate != roster.vacate:
             roster = replace(roster, vacate=seen.grant.vacate, refusal="")
-        new = tuple(Spare(place, now) for place in seen.grant.nodes if place.index >= roster.next_index)
+        new = tuple(SpareNode(place, now) for place in seen.grant.nodes if place.index >= roster.next_index)
         next_index = max([roster.next_index, *(spare.place.index + 1 for spare in new)])
         roster = replace(roster, spares=roster.spares + new, next_index=next_index, draining=seen.grant.draining, sick=seen.grant.sick)
         roster = replace(roster, unwanted=seen.grant.unwanted)
-    lost = frozenset(losses(group, seen, now))
+    lost = frozenset(find_lost_nodes(group, seen, now))
     short = any(place.index in lost or place.index in roster.draining for place in group.spec.nodes)
     roster = replace(
         roster,
@@ -50,53 +50,59 @@ def keep_roster(group: Group, seen: Observation, now: float) -> Group:
     )
     group = group if roster == group.roster else replace(group, roster=roster)
     agents = {agent.index: agent for agent in seen.others}
-    recalled = seen.grant.recalled & _idle(group) if seen.grant else frozenset()
+    recalled = seen.grant.recalled & _find_idle_spares(group) if seen.grant else frozenset()
     return _retire_spares(_retire_gone(group, agents, now), agents, recalled, now) if roster.spares or roster.leaving else group
 
 
-def _still_shunned(roster: Roster, now: float) -> dict[str, float]:
+def _still_shunned(roster: GroupMembership, now: float) -> dict[str, float]:
     asks_since = max([roster.short_since or now, *(until - SHUN_S for until in roster.shunned.values())])
     if roster.lost and not roster.spares and now - asks_since > SHORT_SHUN_S:
         return {}
     return {node: until for node, until in roster.shunned.items() if until > now}
 
 
-def _retire_gone(group: Group, agents: Mapping[int, AgentSeen], now: float) -> Group:
+def _retire_gone(group: Group, agents: Mapping[int, AgentObservation], now: float) -> Group:
     """Give up on leaving nodes that can no longer hand over their state."""
     roster = group.roster
     gone = tuple(place for place in roster.leaving if _why_gone(agents[place.index], now))
     if _can_await_holder(group):
         gone = tuple(place for place in gone if agents[place.index].node_lost)
-    return group.with_roster(leaving=tuple(place for place in roster.leaving if place not in gone), retired=roster.retired + gone)
+    return group.with_membership(leaving=tuple(place for place in roster.leaving if place not in gone), retired=roster.retired + gone)
 
 
 def _can_await_holder(group: Group) -> bool:
     """Return whether a silent holder delays nothing, because the job has no node to train on."""
     roster = group.roster
-    is_ending = group.end is not None or group.result.outcome is not None or roster.vacates
+    is_ending = group.end is not None or group.result.outcome is not None or roster.should_vacate
     has_no_node = bool(roster.lost) and all(spare.warming_since is not None for spare in roster.spares)
-    return group.depends_on_holder and has_no_node and group.stage in (Stage.REPLACING, Stage.SAVING) and not is_ending
+    return (
+        group.depends_on_holder and has_no_node and group.stage in (CoordinatorState.REPLACING, CoordinatorState.SAVING) and not is_ending
+    )
 
 
-def _retire_spares(group: Group, agents: Mapping[int, AgentSeen], recalled: frozenset[int], now: float) -> Group:
+def _retire_spares(group: Group, agents: Mapping[int, AgentObservation], recalled: frozenset[int], now: float) -> Group:
     ready = {index for index, agent in agents.items() if _is_ready(agent)}
-    spares = tuple(Spare(s.place, None if s.place.index in ready else s.warming_since or now) for s in group.roster.spares)
-    group = group.with_roster(spares=spares)
+    spares = tuple(SpareNode(s.place, None if s.place.index in ready else s.warming_since or now) for s in group.roster.spares)
+    group = group.with_membership(spares=spares)
     for spare in reversed(spares):
         place = spare.place
-        problem = _problem(group, spare, agents.get(place.index, AgentSeen(place.index, None)), now)
+        problem = _problem(group, spare, agents.get(place.index, AgentObservation(place.index, None)), now)
         if problem is not None:
             text = f"node {place.label} cannot stand in: {problem}. The job asks for another one"
-            group = shun(group, place, now).say(now, EventReason.NODES_CHANGING, text)
+            group = shun_node(group, place, now).with_event(now, EventReason.NODES_CHANGING, text)
         elif place.index in recalled:
-            group = group.say(now, EventReason.NODES_CHANGING, f"spare node {place.label} was cordoned, or another job needs it")
-        if problem is not None or place.index in group.roster.draining | recalled or _lacking(group) + _wanted_spares(group) < 0:
+            group = group.with_event(now, EventReason.NODES_CHANGING, f"spare node {place.label} was cordoned, or another job needs it")
+        if (
+            problem is not None
+            or place.index in group.roster.draining | recalled
+            or _count_missing_nodes(group) + _wanted_spares(group) < 0
+        ):
             spares = tuple(other for other in group.roster.spares if other is not spare)
-            group = group.with_roster(spares=spares, retired=(*group.roster.retired, place))
+            group = group.with_membership(spares=spares, retired=(*group.roster.retired, place))
     return group
 
 
-def _problem(group: Group, spare: Spare, agent: AgentSeen, now: float) -> str | None:
+def _problem(group: Group, spare: SpareNode, agent: AgentObservation, now: float) -> str | None:
     """Return why a spare is of no use, or None."""
     start_s = group.spec.timeouts.start_s
     if agent.status is not None and agent.status.problem:
@@ -107,31 +113,31 @@ def _problem(group: Group, spare: Spare, agent: AgentSeen, now: float) -> str | 
     return None if starting else _why_gone(agent, now)
 
 
-def _why_gone(agent: AgentSeen, now: float) -> str | None:
+def _why_gone(agent: AgentObservation, now: float) -> str | None:
     if agent.node_lost:
         return "it left the cluster"
     silent = agent.missing_since is not None and now - agent.missing_since > AGENT_RETURN_S
     return f"its agent did not respond for {AGENT_RETURN_S:.0f} s" if silent else None
 
 
-def _is_ready(agent: AgentSeen) -> bool:
+def _is_ready(agent: AgentObservation) -> bool:
     return agent.status is not None and agent.status.ready and agent.missing_since is None and not (agent.died or agent.node_lost)
 
 
-def shun(group: Group, place: NodePlace, now: float) -> Group:
-    return group.with_roster(shunned=group.roster.shunned | {place.node_id: now + SHUN_S})
+def shun_node(group: Group, place: NodePlace, now: float) -> Group:
+    return group.with_membership(shunned=group.roster.shunned | {place.node_id: now + SHUN_S})
 
 
-def node_report(group: Group) -> NodeReport:
+def build_node_report(group: Group) -> NodeReport:
     """Return which nodes the group holds and how many more it wants."""
-    roster, lacking = group.roster, _lacking(group)
-    ending = group.end is not None or group.result.outcome is not None or roster.vacates
+    roster, lacking = group.roster, _count_missing_nodes(group)
+    ending = group.end is not None or group.result.outcome is not None or roster.should_vacate
     return NodeReport(
         held=frozenset(place.index for place in (*group.members, *roster.retired)) - roster.copy.indexes,
         next_index=roster.next_index,
         draining=roster.draining,
         sick=roster.sick,
-        idle=_idle(group),
+        idle=_find_idle_spares(group),
         missing=0 if ending else max(0, lacking),
         wanted=0 if ending else max(0, lacking + _wanted_spares(group)),
         shunned=frozenset(roster.shunned),
@@ -147,18 +153,18 @@ def node_report(group: Group) -> NodeReport:
     )
 
 
-def sizes(group: Group) -> list[int]:
+def list_allowed_sizes(group: Group) -> list[int]:
     """Return the numbers of nodes with which the job can train, largest first."""
     resources = group.spec.resources
     fewest = (resources.min_nodes or resources.nodes) if group.roster.elastic else resources.nodes
     return [size for size in range(resources.nodes, fewest - 1, -1) if size not in group.roster.failed_sizes]
 
 
-def _lacking(group: Group) -> int:
+def _count_missing_nodes(group: Group) -> int:
     """Return how many nodes a full lineup lacks, counting spares. Negative: spares are left over."""
     roster = group.roster
     staying = [place for place in group.spec.nodes if place.index not in roster.lost and place.index not in roster.draining]
-    return sizes(group)[0] - len(staying) - len(roster.spares)
+    return list_allowed_sizes(group)[0] - len(staying) - len(roster.spares)
 
 
 def _wanted_spares(group: Group) -> int:
@@ -167,17 +173,17 @@ def _wanted_spares(group: Group) -> int:
     return max(group.spec.resources.spare_nodes, int(needs_successor))
 
 
-def _idle(group: Group) -> frozenset[int]:
+def _find_idle_spares(group: Group) -> frozenset[int]:
     """Return the newest spares, as many as are left over."""
-    return frozenset(spare.place.index for spare in group.roster.spares[::-1][: max(0, -_lacking(group))])
+    return frozenset(spare.place.index for spare in group.roster.spares[::-1][: max(0, -_count_missing_nodes(group))])
 
 
-def best_lineup(group: Group, now: float) -> Lineup | None:
+def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
     """Return the nodes that should train now. None: wait, because the current ones cannot train.
 
     A full lineup is used at once. A smaller one must wait for ``timeouts.shrink_s`` and for spares that are warming up, because each
     change restarts all ranks. Draining nodes stay as long as the job cannot do without them."""
-    roster, current, allowed = group.roster, group.spec.nodes, sizes(group)
+    roster, current, allowed = group.roster, group.spec.nodes, list_allowed_sizes(group)
     present = [place for place in current if place.index not in roster.lost]
     blamed = group.recovery.incident.blamed_node if group.recovery else None
     draining = [place for place in present if place.index in roster.draining]
@@ -199,7 +205,7 @@ def best_lineup(group: Group, now: float) -> Lineup | None:
     return None if size is None else _arrange(current, (healthy + draining)[:size])
 
 
-def _arrange(current: Lineup, chosen: list[NodePlace]) -> Lineup:
+def _arrange(current: ActiveNodes, chosen: list[NodePlace]) -> ActiveNodes:
     """Put newcomers in the places of the nodes that go, so that the others keep their ranks and snapshots."""
     old, new = set(current), set(chosen)
     newcomers = (place for place in chosen if place not in old)

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from workers.contract.agent_messages import Link
+from workers.contract.agent_messages import BrokenLink
 from workers.policy.heartbeats import heartbeat_s
 from workers.policy.model.group import Group
-from workers.policy.model.observation import AgentSeen, Observation
+from workers.policy.model.observation import AgentObservation, GroupObservation
 
 # After Ray lost a node: its agent ends the ranks after 10 s without a coordinator, plus 9 s in which Ray has not confirmed the node.
 RANKS_END_S = 25.0
@@ -27,7 +27,7 @@ FILES_LOST = (
 
 
 @dataclass(frozen=True)
-class Loss:
+class NodeLoss:
     """``ranks_ended``: no rank can run there any more; ``shunned``: the node looks healthy to the server, but the job cannot use it."""
 
     evidence: str
@@ -36,27 +36,30 @@ class Loss:
 
 
 @dataclass(frozen=True)
-class Break:
+class LinkFailure:
     """``witness`` reports that its ``link`` to ``peer`` is broken."""
 
-    witness: AgentSeen
-    peer: AgentSeen
-    link: Link
+    witness: AgentObservation
+    peer: AgentObservation
+    link: BrokenLink
 
 
-def breaks(seen: Observation, now: float) -> list[Break]:
+def list_link_failures(seen: GroupObservation, now: float) -> list[LinkFailure]:
     """Return the broken links that responding agents report."""
     links = [
-        (a, link) for a in seen.agents if a.status and a.status.broken_links and _heard(a, seen, now) for link in a.status.broken_links
+        (a, link)
+        for a in seen.agents
+        if a.status and a.status.broken_links and _is_responsive(a, seen, now)
+        for link in a.status.broken_links
     ]
     peers = {a.status.inbox: a for a in seen.agents if a.status} if links else {}
-    return [Break(witness, peers[link.to], link) for witness, link in links if link.to in peers]
+    return [LinkFailure(witness, peers[link.to], link) for witness, link in links if link.to in peers]
 
 
-def losses(group: Group, seen: Observation, now: float) -> dict[int, Loss]:
+def find_lost_nodes(group: Group, seen: GroupObservation, now: float) -> dict[int, NodeLoss]:
     """Return the lost nodes among those that train, by index."""
-    broken = breaks(seen, now)
-    by_peer: dict[int, list[Break]] = {}
+    broken = list_link_failures(seen, now)
+    by_peer: dict[int, list[LinkFailure]] = {}
     for one in broken:
         by_peer.setdefault(one.peer.index, []).append(one)
     found = {}
@@ -64,26 +67,28 @@ def losses(group: Group, seen: Observation, now: float) -> dict[int, Loss]:
         to_it = by_peer.get(agent.index, [])
         if agent.node_lost:
             is_over = _is_over(group, agent, to_it, now) or _has_holder_seen_end(group, seen, agent, now)
-            found[agent.index] = Loss(f"node {_name(group, agent)} left the cluster", is_over)
-        elif to_it and not agent.died and not _heard(agent, seen, now):
+            found[agent.index] = NodeLoss(f"node {_name(group, agent)} left the cluster", is_over)
+        elif to_it and not agent.died and not _is_responsive(agent, seen, now):
             evidence = f"node {_name(group, agent)} is cut off from its coordinator and from node {_name(group, to_it[0].witness)}"
-            found[agent.index] = Loss(evidence, _is_over(group, agent, to_it, now))
-    split = [b for b in broken if b.link.silent_s >= SPLIT_S and _heard(b.peer, seen, now)]
+            found[agent.index] = NodeLoss(evidence, _is_over(group, agent, to_it, now))
+    split = [b for b in broken if b.link.silent_s >= SPLIT_S and _is_responsive(b.peer, seen, now)]
     if split and not found:
         # Choose the node with the most broken links. On a tie, choose the older one: the newer one may have replaced the wrong end.
         counts = Counter(b.peer.index for b in split)
         worst = min(split, key=lambda b: (-counts[b.peer.index], b.peer.index))
-        found[worst.peer.index] = Loss(describe(group, worst.witness, worst.link), _is_over(group, worst.peer, [], now), shunned=True)
+        found[worst.peer.index] = NodeLoss(
+            describe_broken_link(group, worst.witness, worst.link), _is_over(group, worst.peer, [], now), shunned=True
+        )
     return found
 
 
-def describe(group: Group, witness: AgentSeen, link: Link) -> str:
+def describe_broken_link(group: Group, witness: AgentObservation, link: BrokenLink) -> str:
     """Name both ends of a broken link."""
     assert witness.status is not None
     return f"node {_name(group, witness)} at {witness.status.inbox.host} cannot reach its neighbor at {link.to.host}"
 
 
-def _is_over(group: Group, agent: AgentSeen, broken: list[Break], now: float) -> bool:
+def _is_over(group: Group, agent: AgentObservation, broken: list[LinkFailure], now: float) -> bool:
     status = agent.status
     if agent.ranks_ended_by is not None and now >= agent.ranks_ended_by:
         return True
@@ -95,7 +100,7 @@ def _is_over(group: Group, agent: AgentSeen, broken: list[Break], now: float) ->
     return launched and any(b.link.silent_s >= status.network_s + FENCE_MARGIN_S for b in broken)
 
 
-def _has_holder_seen_end(group: Group, seen: Observation, agent: AgentSeen, now: float) -> bool:
+def _has_holder_seen_end(group: Group, seen: GroupObservation, agent: AgentObservation, now: float) -> bool:
     """Return whether the agent that launched the ranks has died. If it answered afterward, a proxy has closed its lifeline."""
     for holder in seen.others:
         end = holder.status.copy.sender_end if holder.status else None
@@ -104,10 +109,10 @@ def _has_holder_seen_end(group: Group, seen: Observation, agent: AgentSeen, now:
     return False
 
 
-def _heard(agent: AgentSeen, seen: Observation, now: float) -> bool:
+def _is_responsive(agent: AgentObservation, seen: GroupObservation, now: float) -> bool:
     limit_s = heartbeat_s(len(seen.agents)) + UNHEARD_S
     return not (agent.died or agent.node_lost) and agent.heard_at is not None and now - agent.heard_at < limit_s
 
 
-def _name(group: Group, agent: AgentSeen) -> str:
+def _name(group: Group, agent: AgentObservation) -> str:
     return group.place(agent.index).label

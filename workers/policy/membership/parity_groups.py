@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from keepstep.protocol.peer_address import InboxAddress
-from workers.contract.agent_messages import Member
+from keepstep.protocol.peer_address import PeerAddress
+from workers.contract.agent_messages import ParityMember
 from workers.contract.group_spec import GroupSpec
 from workers.contract.machines import group_by_machine, is_concentrated
 
 SIZE = 4  # a larger group needs less memory, but is more likely to lose two nodes at once
 
 
-def parity_groups(racks: Sequence[str], names: Sequence[str] = ()) -> list[list[int]]:
+def form_parity_groups(racks: Sequence[str], names: Sequence[str] = ()) -> list[list[int]]:
     """Return the positions in the lineup of each group's nodes. ``racks``, ``names``: of each node, or "".
 
     We deal the nodes out rack by rack, so two nodes of a rack meet only if it has more nodes than there are groups. Two nodes of a
@@ -28,14 +28,14 @@ def parity_groups(racks: Sequence[str], names: Sequence[str] = ()) -> list[list[
     return [sorted(by_rack[first::count]) for first in range(count)]
 
 
-def covered_members(spec: GroupSpec, ports: Sequence[InboxAddress]) -> list[tuple[Member, ...]]:
+def covered_members(spec: GroupSpec, ports: Sequence[PeerAddress]) -> list[tuple[ParityMember, ...]]:
     """Return for each node of the lineup the others of its group. It covers stripe 0 of the first, stripe 1 of the second, and so on.
 
     ``ports``: those of the lineup."""
-    covered: list[tuple[Member, ...]] = [()] * len(spec.nodes)
+    covered: list[tuple[ParityMember, ...]] = [()] * len(spec.nodes)
     ranks, each = range(spec.world_size), spec.resources.processes_per_node
-    for group in parity_groups([place.rack for place in spec.nodes], [place.name for place in spec.nodes]):
-        members = [Member(ports[at], tuple(ranks[at * each : (at + 1) * each])) for at in group]
+    for group in form_parity_groups([place.rack for place in spec.nodes], [place.name for place in spec.nodes]):
+        members = [ParityMember(ports[at], tuple(ranks[at * each : (at + 1) * each])) for at in group]
         for turn, at in enumerate(group):
             covered[at] = (*members[turn + 1 :], *members[:turn])
     return covered

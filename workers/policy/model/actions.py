@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from keepstep.protocol.peer_address import InboxAddress
-from workers.contract.agent_messages import AgentStatus, GenerationId, Lineage, OutputsResult, RestoreOrder
+from keepstep.protocol.peer_address import PeerAddress
+from workers.contract.agent_messages import AgentStatus, GenerationId, OutputsResult, RestoreOrder, SnapshotLineage
 from workers.contract.messages import NodePlace
 from workers.contract.orders import AgentOrder
-from workers.policy.model.checkpoint_actions import Order, Task
+from workers.policy.model.checkpoint_actions import CheckpointOrder, CheckpointTask
 
 
 @dataclass(frozen=True)
@@ -43,14 +43,14 @@ class PauseRanks(AgentOrder[None]):
 
 
 @dataclass(frozen=True)
-class Regroup:
+class ChangeActiveNodes:
     """Make agents adopt a new lineup. They keep snapshots that no longer belong to their ranks as copies."""
 
     lineup: tuple[int, ...]
 
 
 @dataclass(frozen=True)
-class Release:
+class ReleaseNode:
     """End the agent of a retired node, and free its resources."""
 
     place: NodePlace
@@ -64,7 +64,7 @@ class TakeStacks(AgentOrder[AgentStatus]):
 
 
 @dataclass(frozen=True)
-class Launch:
+class LaunchGeneration:
     """Fork the ranks of ``generation``. ``await_step``: the first step that no earlier generation finished."""
 
     generation: int
@@ -88,7 +88,7 @@ class StageCheckpoint(AgentOrder[AgentStatus]):
 
 
 @dataclass(frozen=True)
-class Unstage(AgentOrder[AgentStatus]):
+class UnstageCheckpoints(AgentOrder[AgentStatus]):
     """Free the memory of staged checkpoints after the ranks have restored."""
 
 
@@ -97,7 +97,7 @@ class DropSnapshots(AgentOrder[AgentStatus]):
     """On nodes with the lineage of ``stale``, remove the steps that ``successor`` has not restored; None: all."""
 
     stale: GenerationId
-    successor: Lineage | None
+    successor: SnapshotLineage | None
 
 
 @dataclass(frozen=True)
@@ -118,7 +118,7 @@ class AllowRestore(AgentOrder[AgentStatus]):
 class SendCopies(AgentOrder[AgentStatus]):
     """Send the newest snapshots to the copy holder at ``to`` from now on, also in later generations. None: stop."""
 
-    to: InboxAddress | None
+    to: PeerAddress | None
 
 
 @dataclass(frozen=True)
@@ -129,6 +129,6 @@ class StoreOutputs(AgentOrder[OutputsResult]):
     generation: int
 
 
-RankAction = StopRanks | TerminateRanks | RestartRank | PauseRanks | TakeStacks | Launch
-StateAction = ReadCatalog | StageCheckpoint | Unstage | DropSnapshots | FetchState | AllowRestore | SendCopies
-Action = RankAction | StateAction | Regroup | Release | StoreOutputs | Order | Task
+RankAction = StopRanks | TerminateRanks | RestartRank | PauseRanks | TakeStacks | LaunchGeneration
+StateAction = ReadCatalog | StageCheckpoint | UnstageCheckpoints | DropSnapshots | FetchState | AllowRestore | SendCopies
+CoordinatorAction = RankAction | StateAction | ChangeActiveNodes | ReleaseNode | StoreOutputs | CheckpointOrder | CheckpointTask

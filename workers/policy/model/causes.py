@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 
 
-class Cause(StrEnum):
+class FailureCause(StrEnum):
     SIGNAL = "signal"
     EXCEPTION = "exception"
     EXIT_CODE = "exit_code"

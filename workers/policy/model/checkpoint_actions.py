@@ -1,14 +1,14 @@
 """PURE: checkpoint actions of a coordinator, and their results. ``checkpointing`` decides their sequence.
 
-``Unpin`` is repeated until the pins are gone. ``RequestCheckpoint`` is sent once; if it is lost, a later step is requested. Tasks take
-longer: each runs once and ends with one result.
+``UnpinSnapshots`` is repeated until the pins are gone. ``RequestCheckpoint`` is sent once; if it is lost, a later step is requested. Tasks
+take longer: each runs once and ends with one result.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from workers.contract.agent_messages import CheckpointFound, Repair, RestoreTestResult
+from workers.contract.agent_messages import CatalogEntry, RestoreTestResult, ShareRepair
 from workers.contract.messages import CheckpointRecord
 from workers.contract.orders import AgentOrder
 
@@ -21,7 +21,7 @@ class RequestCheckpoint(AgentOrder[None]):
 
 
 @dataclass(frozen=True)
-class Unpin(AgentOrder[None]):
+class UnpinSnapshots(AgentOrder[None]):
     """Order: allow the ranks to overwrite their snapshots of ``steps``."""
 
     steps: tuple[int, ...]
@@ -50,7 +50,7 @@ class SaveCheckpoint:
     step: int
     last: bool = False
     absent: frozenset[int] = frozenset()
-    repairs: tuple[Repair, ...] = ()
+    repairs: tuple[ShareRepair, ...] = ()
     is_base: bool = False  # see ``keepstep.snapshot.formats.checkpoint_format``
 
 
@@ -63,7 +63,7 @@ class TryRestore:
 
 
 @dataclass(frozen=True)
-class ReadBack:
+class VerifyCheckpoint:
     """Task: let the nodes verify all bytes of a checkpoint, then list all in storage. ``drilled``: a drill damaged it."""
 
     url: str
@@ -71,22 +71,22 @@ class ReadBack:
 
 
 @dataclass(frozen=True)
-class Prune:
+class PruneCheckpoints:
     """Task: remove old checkpoints and incomplete ones."""
 
     urls: tuple[str, ...]
 
 
-Order = RequestCheckpoint | Unpin | SeparateReplicas
-Task = SaveCheckpoint | TryRestore | ReadBack | Prune | NameDifference
+CheckpointOrder = RequestCheckpoint | UnpinSnapshots | SeparateReplicas
+CheckpointTask = SaveCheckpoint | TryRestore | VerifyCheckpoint | PruneCheckpoints | NameDifference
 
 
 @dataclass(frozen=True)
-class Failed:
+class TaskFailed:
     """``unwanted``: the generation ended first, so storage is not to blame; ``agent_died``: or froze, so another try may work;
     ``unusable``: a snapshot of this step is damaged or gone, so only another step can be saved."""
 
-    task: Task
+    task: CheckpointTask
     problem: str
     unwanted: bool = False
     agent_died: bool = False
@@ -96,8 +96,8 @@ class Failed:
 
 
 @dataclass(frozen=True)
-class Saved:
-    """``late``: storage committed it after a timeout that was already reported as ``Failed``."""
+class CheckpointSaved:
+    """``late``: storage committed it after a timeout that was already reported as ``TaskFailed``."""
 
     record: CheckpointRecord
     late: bool = False
@@ -112,18 +112,18 @@ class RestoreTried:
 
 
 @dataclass(frozen=True)
-class BytesRead:
+class CheckpointVerified:
     """``damage``: None if the checkpoint is intact; then ``found`` lists all in storage, newest first."""
 
-    task: ReadBack
+    task: VerifyCheckpoint
     damage: str | None
     seconds: float
-    found: tuple[CheckpointFound, ...] = ()
+    found: tuple[CatalogEntry, ...] = ()
     kept_steps: frozenset[int] = frozenset()  # ``CheckpointInventory.kept_step`` of all attempts
 
 
 @dataclass(frozen=True)
-class Pruned:
+class CheckpointsPruned:
     """``stuck``: why some could not be removed."""
 
     urls: tuple[str, ...]
@@ -135,7 +135,7 @@ class DifferenceNamed:
     arrays: str  # see ``replicas.name_arrays``
 
 
-Result = Saved | DifferenceNamed | RestoreTried | BytesRead | Pruned | Failed
+TaskResult = CheckpointSaved | DifferenceNamed | RestoreTried | CheckpointVerified | CheckpointsPruned | TaskFailed
 
 
 @dataclass(frozen=True)

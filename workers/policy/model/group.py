@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
-from keepstep.reasons import WARNINGS, Affects, EventReason, Reason
-from workers.contract.agent_messages import CheckpointFound, RestoreOrder
+from keepstep.reasons import WARNINGS, EventReason, Reason, WarningScope
+from workers.contract.agent_messages import CatalogEntry, RestoreOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import (
     CheckpointCheck,
@@ -22,22 +22,22 @@ from workers.contract.messages import (
     RankReport,
 )
 from workers.contract.protection import LaterStage, ProtectionState
-from workers.policy.model.actions import Action
+from workers.policy.model.actions import CoordinatorAction
 from workers.policy.model.checkpoint_actions import CheckpointState
 from workers.policy.model.group_state import (
-    Books,
     CheckpointInventory,
     EndRequest,
     EventLog,
     FailureHistory,
     Generation,
     GroupResult,
-    Recovery,
+    RecoveryProgress,
     StepProgress,
     StorageWait,
+    TimeAccount,
     VerificationState,
 )
-from workers.policy.model.membership import Roster
+from workers.policy.model.membership import GroupMembership
 from workers.policy.model.replica_state import ReplicaState
 
 ONE_CLEANING_S = 60.0  # files that vanish within this time, on any nodes, get one event
@@ -46,7 +46,7 @@ KEPT_RECORDS = 200  # of checkpoints
 KEPT_INCIDENTS = 50
 
 
-class Stage(StrEnum):
+class CoordinatorState(StrEnum):
     """What the coordinator is doing; finer than GroupPhase."""
 
     PLACING = "PLACING"  # waiting for agents to respond
@@ -69,18 +69,18 @@ class Group:
     """All that the coordinator of an attempt remembers between two decisions."""
 
     spec: GroupSpec
-    stage: Stage
+    stage: CoordinatorState
     since: float
     generation: Generation  # the newest one launched
-    roster: Roster
-    books: Books
+    roster: GroupMembership
+    books: TimeAccount
     progress: StepProgress = field(default_factory=StepProgress)
     history: FailureHistory = field(default_factory=FailureHistory)
     stored: CheckpointInventory = field(default_factory=CheckpointInventory)
     log: EventLog = field(default_factory=EventLog)
     result: GroupResult = field(default_factory=GroupResult)
     incarnations: dict[int, str] = field(default_factory=dict)  # by node: the agent process that launched this generation
-    recovery: Recovery | None = None
+    recovery: RecoveryProgress | None = None
     first_restore: FirstRestore | None = None
     restore: RestoreOrder | None = None
     away_since: float | None = None  # since when a listed checkpoint cannot be read
@@ -97,10 +97,10 @@ class Group:
     protection: ProtectionState = field(default_factory=ProtectionState)
     verification: VerificationState = field(default_factory=VerificationState)
 
-    def go(self, stage: Stage, now: float) -> Group:
+    def go(self, stage: CoordinatorState, now: float) -> Group:
         return replace(self, stage=stage, since=now, away_since=None)
 
-    def stop_training(self, stage: Stage, now: float) -> Group:
+    def stop_training(self, stage: CoordinatorState, now: float) -> Group:
         """Go to a stage that stops the ranks of this generation."""
         return self.go(stage, now).with_generation(training=False, stacks_asked_at=None)
 
@@ -113,9 +113,9 @@ class Group:
         """Whether the final checkpoint is tried until storage accepts it. A job that should make room trains on instead."""
         if self.end is not None:
             return self.end.will_resume
-        if self.stage is Stage.FINISHING or self.result.outcome is not None:
+        if self.stage is CoordinatorState.FINISHING or self.result.outcome is not None:
             return True
-        return not self.roster.vacates if self.depends_on_holder else self.roster.vacate is None
+        return not self.roster.should_vacate if self.depends_on_holder else self.roster.vacate is None
 
     @property
     def depends_on_holder(self) -> bool:
@@ -142,12 +142,12 @@ class Group:
     def with_result(self, **changes: Any) -> Group:
         return replace(self, result=replace(self.result, **changes))
 
-    def with_roster(self, **changes: Any) -> Group:
+    def with_membership(self, **changes: Any) -> Group:
         return replace(self, roster=replace(self.roster, **changes))
 
     def with_copy(self, **changes: Any) -> Group:
         is_same = all(getattr(self.roster.copy, name) == value for name, value in changes.items())
-        return self if is_same else self.with_roster(copy=replace(self.roster.copy, **changes))
+        return self if is_same else self.with_membership(copy=replace(self.roster.copy, **changes))
 
     def with_replicas(self, **changes: Any) -> Group:
         return replace(self, replicas=replace(self.replicas, **changes))
@@ -182,17 +182,19 @@ class Group:
     def report_of(self, rank: int | None) -> RankReport | None:
         return next((r for r in (*self.ranks, *self.serving) if r.rank == rank), None)
 
-    def say(self, now: float, reason: Reason | EventReason, message: str, rank: int | None = None, generation: int | None = None) -> Group:
+    def with_event(
+        self, now: float, reason: Reason | EventReason, message: str, rank: int | None = None, generation: int | None = None
+    ) -> Group:
         generation = self.generation.number if generation is None else generation
         event = GroupEvent(self.log.next_seq, now, str(reason), message, generation if generation >= 0 else None, rank)
         log = self.log.with_event(event)
-        if WARNINGS.get(reason) is Affects.EVERY_RESUME and reason not in log.doubts:
+        if WARNINGS.get(reason) is WarningScope.EVERY_RESUME and reason not in log.doubts:
             log = replace(log, doubts=(*log.doubts, event.reason))
         return replace(self, log=log)
 
     def close(self, now: float, outcome: Outcome, reason: Reason, message: str) -> Group:
         """Set the outcome. Remaining processes must still be stopped."""
-        group = replace(self.go(Stage.CLOSING, now), storage_wait=None)
+        group = replace(self.go(CoordinatorState.CLOSING, now), storage_wait=None)
         return group.with_result(outcome=outcome, reason=reason, message=message)
 
     def checked(self, now: float, url: str, problem: str | None) -> Group:
@@ -203,7 +205,7 @@ class Group:
     def checkpoint_step(self) -> int | None:
         """Step of the newest usable checkpoint that this attempt committed or bypassed."""
         bad = self.stored.damaged | self.stored.barred
-        stored: list[CheckpointRecord | CheckpointFound | None] = [*self.stored.checkpoints, self.stored.bypassed]
+        stored: list[CheckpointRecord | CatalogEntry | None] = [*self.stored.checkpoints, self.stored.bypassed]
         return max((c.step for c in stored if c and c.url not in bad and not self.has_abandoned(c)), default=None)
 
     @property
@@ -211,8 +213,8 @@ class Group:
         """Whether the nodes' memory may still hold states that a rollback has abandoned."""
         return any(not rollback.is_done for rollback in self.protection.rollbacks[-1:])
 
-    def has_abandoned(self, checkpoint: CheckpointRecord | CheckpointFound) -> bool:
-        is_marked = isinstance(checkpoint, CheckpointFound) and checkpoint.abandoned
+    def has_abandoned(self, checkpoint: CheckpointRecord | CatalogEntry) -> bool:
+        is_marked = isinstance(checkpoint, CatalogEntry) and checkpoint.abandoned
         return is_marked or self.protection.abandons(checkpoint.step, checkpoint.attempt, checkpoint.generation)
 
     @property
@@ -229,7 +231,7 @@ class Group:
     def backing_off(self) -> bool:
         """Whether all ranks have ended and the next start is delayed."""
         stopped_at = self.recovery.stopped_at if self.recovery is not None else None
-        return self.stage == Stage.STOPPING and stopped_at is not None and stopped_at < (self.history.not_before or 0.0)
+        return self.stage == CoordinatorState.STOPPING and stopped_at is not None and stopped_at < (self.history.not_before or 0.0)
 
     @property
     def first(self) -> bool:
@@ -244,10 +246,10 @@ class Group:
     @property
     def fetching(self) -> bool:
         """Whether ranks start while their nodes still verify or fetch the state."""
-        return self.restore is not None and self.restore.pending and self.stage in (Stage.LAUNCHING, Stage.TRAINING)
+        return self.restore is not None and self.restore.pending and self.stage in (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING)
 
     @property
-    def stepping(self) -> bool:
+    def is_stepping(self) -> bool:
         """Whether every rank of this generation has reported a step, new or repeated."""
         stepped = [r for r in self.ranks if r.generation == self.generation.number and r.step and not r.counted]
         return len(stepped) == self.spec.world_size
@@ -259,11 +261,11 @@ def new_group(spec: GroupSpec, now: float) -> Group:
     counted_best = max(spec.prior_counted_step or 0, protection.starts.highest_lost_step)
     return Group(
         spec,
-        Stage.PLACING,
+        CoordinatorState.PLACING,
         now,
         Generation(spec.first_generation - 1),
-        Roster(next_index=len(spec.nodes)),
-        Books(now, now, spec.first_generation - 1, spec.prior_best_step or counted_best),
+        GroupMembership(next_index=len(spec.nodes)),
+        TimeAccount(now, now, spec.first_generation - 1, spec.prior_best_step or counted_best),
         protection=protection,
         history=FailureHistory(spec.prior_failures),
         progress=StepProgress(
@@ -276,13 +278,13 @@ def new_group(spec: GroupSpec, now: float) -> Group:
 
 
 @dataclass(frozen=True)
-class Decision:
+class GroupDecision:
     """``reason``: a stable token; ``look_again_at``: when to decide again even if nothing changes."""
 
     group: Group
-    actions: tuple[Action, ...]
+    actions: tuple[CoordinatorAction, ...]
     reason: str
     look_again_at: float | None = None
 
 
-Turn = Decision | Group  # a decision, or the next state, which is handled at once
+Transition = GroupDecision | Group  # a decision, or the next state, which is handled at once

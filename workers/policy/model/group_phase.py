@@ -6,38 +6,38 @@ from workers.contract.messages import (
     FailureClass,
     GroupPhase,
 )
-from workers.policy.model.group import Group, Stage
+from workers.policy.model.group import CoordinatorState, Group
 
 # (phase during the first start, phase during a restart, message). Messages also follow "while KeepStep was".
-SHOWN: dict[Stage, tuple[GroupPhase, GroupPhase, str]] = {
-    Stage.PLACING: (GroupPhase.PLACING, GroupPhase.RECOVERING, "starting an agent on each node"),
-    Stage.WARMING: (GroupPhase.WARMING, GroupPhase.RECOVERING, "importing the framework"),
-    Stage.LOCATING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "looking for the newest valid state"),
-    Stage.STAGING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "reading and verifying a checkpoint"),
-    Stage.LAUNCHING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "starting the ranks"),
-    Stage.STOPPING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "stopping the ranks"),
-    Stage.REPLACING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "replacing a node"),
-    Stage.FINISHING: (GroupPhase.RUNNING, GroupPhase.RUNNING, "saving the final state; all ranks exited with code 0"),
-    Stage.ENDING: (GroupPhase.ENDING, GroupPhase.ENDING, "waiting for ranks to save and exit after SIGTERM"),
-    Stage.SAVING: (GroupPhase.ENDING, GroupPhase.ENDING, "saving the newest state"),
-    Stage.CLOSING: (GroupPhase.ENDING, GroupPhase.ENDING, "stopping the remaining processes"),
-    Stage.ENDED: (GroupPhase.ENDED, GroupPhase.ENDED, "all processes have ended"),
+SHOWN: dict[CoordinatorState, tuple[GroupPhase, GroupPhase, str]] = {
+    CoordinatorState.PLACING: (GroupPhase.PLACING, GroupPhase.RECOVERING, "starting an agent on each node"),
+    CoordinatorState.WARMING: (GroupPhase.WARMING, GroupPhase.RECOVERING, "importing the framework"),
+    CoordinatorState.LOCATING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "looking for the newest valid state"),
+    CoordinatorState.STAGING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "reading and verifying a checkpoint"),
+    CoordinatorState.LAUNCHING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "starting the ranks"),
+    CoordinatorState.STOPPING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "stopping the ranks"),
+    CoordinatorState.REPLACING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "replacing a node"),
+    CoordinatorState.FINISHING: (GroupPhase.RUNNING, GroupPhase.RUNNING, "saving the final state; all ranks exited with code 0"),
+    CoordinatorState.ENDING: (GroupPhase.ENDING, GroupPhase.ENDING, "waiting for ranks to save and exit after SIGTERM"),
+    CoordinatorState.SAVING: (GroupPhase.ENDING, GroupPhase.ENDING, "saving the newest state"),
+    CoordinatorState.CLOSING: (GroupPhase.ENDING, GroupPhase.ENDING, "stopping the remaining processes"),
+    CoordinatorState.ENDED: (GroupPhase.ENDED, GroupPhase.ENDED, "all processes have ended"),
 }
 
 
 def describe_phase(group: Group) -> tuple[GroupPhase, str]:
     """Return the phase and the message that users see."""
     first = group.first and group.recovery is None
-    if group.stage is Stage.FINISHING and group.roster.lost:
+    if group.stage is CoordinatorState.FINISHING and group.roster.lost:
         return GroupPhase.RECOVERING, "saving the final state after the loss of a node; all ranks exited with code 0"
     if group.storage_wait is not None:
-        phase = GroupPhase.RUNNING if group.stage is Stage.TRAINING else SHOWN[group.stage][1]
+        phase = GroupPhase.RUNNING if group.stage is CoordinatorState.TRAINING else SHOWN[group.stage][1]
         return phase, f"waiting for storage: {group.storage_wait.problem}. The job keeps its state, and continues when the storage works"
     if group.backing_off:
         return GroupPhase.RECOVERING, _delay_text(group)
-    if group.stage == Stage.REPLACING and not group.roster.spares:
+    if group.stage == CoordinatorState.REPLACING and not group.roster.spares:
         return GroupPhase.RECOVERING, f"waiting for a free node, at most timeouts.replace_s = {group.spec.timeouts.replace_s:g} s"
-    if group.stage == Stage.TRAINING:
+    if group.stage == CoordinatorState.TRAINING:
         if group.generation.training and group.spec.outputs and group.ranks and all(r.exit_code == 0 for r in group.ranks):
             return GroupPhase.RUNNING, "storing the outputs; all ranks exited with code 0"
         if group.generation.training:
@@ -45,12 +45,12 @@ def describe_phase(group: Group) -> tuple[GroupPhase, str]:
         phase = GroupPhase.STARTING if first else GroupPhase.RECOVERING
         if group.fetching:
             return phase, "verifying the state, and copying missing parts from other nodes' memory"
-        if group.stepping and group.restore is not None and group.progress.best_step is not None:
+        if group.is_stepping and group.restore is not None and group.progress.best_step is not None:
             return phase, f"repeating steps {group.restore.step + 1} to {group.progress.best_step}"
         if group.progress.counted_step and any(r.loaded_step and r.generation == group.generation.number for r in group.ranks):
             return phase, f"repeating the steps from the script's own checkpoint to step {group.progress.counted_step}"
         return phase, "waiting for the first new step"
-    if group.stage == Stage.WARMING and group.preparing:
+    if group.stage == CoordinatorState.WARMING and group.preparing:
         return (GroupPhase.PREPARING if first else GroupPhase.RECOVERING), group.preparing
     at_first, later, message = SHOWN[group.stage]
     return (at_first if first else later), message

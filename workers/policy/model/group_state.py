@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from keepstep.protocol.report import StepTimes
-from workers.contract.agent_messages import CheckpointFound
+from workers.contract.agent_messages import CatalogEntry
 from workers.contract.messages import (
     CheckpointCheck,
     CheckpointRecord,
@@ -36,7 +36,7 @@ class EndRequest:
 
 
 @dataclass(frozen=True)
-class Recovery:
+class RecoveryProgress:
     """The open incident and when its phases ended (Unix seconds)."""
 
     incident: Incident
@@ -65,7 +65,7 @@ class RankRestart:
 
 
 @dataclass(frozen=True)
-class Move:
+class PlannedMove:
     """A planned change of the lineup. ``step``: ranks pause after it; None: they get SIGTERM.
 
     ``save``: write a checkpoint first. A job that shrinks gives its nodes away before it knows that it can train without them."""
@@ -76,7 +76,7 @@ class Move:
 
 
 @dataclass(frozen=True)
-class Books:
+class TimeAccount:
     """Where the time from ``opened_at`` to ``until`` went. See ``workers.policy.accounting``."""
 
     opened_at: float
@@ -112,7 +112,7 @@ class Generation:
 
     number: int  # ``spec.first_generation - 1`` before the first launch
     training: bool = False  # it has made progress
-    move: Move | None = None
+    move: PlannedMove | None = None
     nonfinite: tuple[str, ...] = ()  # metrics that an event reported as NaN or infinite
     stacks_asked_at: float | None = None  # when the stacks of silent ranks were requested
     rank_restarts: tuple[RankRestart, ...] = ()
@@ -151,9 +151,9 @@ class CheckpointInventory:
 
     checkpoints: tuple[CheckpointRecord, ...] = ()  # committed by this attempt, oldest first
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
-    excluded: tuple[CheckpointFound, ...] = ()  # damaged checkpoints that this attempt ignores
+    excluded: tuple[CatalogEntry, ...] = ()  # damaged checkpoints that this attempt ignores
     # the newest checkpoint, if this attempt has begun with its base instead
-    bypassed: CheckpointFound | None = None
+    bypassed: CatalogEntry | None = None
     pruned: tuple[str, ...] = ()  # urls that retention removed
     # of the state from before a resume that differed; retention keeps its checkpoint
     kept_step: int | None = None

@@ -11,7 +11,7 @@ from workers.contract.messages import (
 
 
 @dataclass(frozen=True)
-class Spare:
+class SpareNode:
     """A node that does not train yet. ``warming_since``: None while it is ready."""
 
     place: NodePlace
@@ -47,14 +47,14 @@ class CopyState:
 
 
 @dataclass(frozen=True)
-class Roster:
+class GroupMembership:
     """The nodes of a group besides its lineup, and the facts that decide the next lineup.
 
     See ``workers.policy.membership.active_nodes``.
     """
 
     next_index: int
-    spares: tuple[Spare, ...] = ()
+    spares: tuple[SpareNode, ...] = ()
     leaving: tuple[NodePlace, ...] = ()  # they offer their snapshots until the lineup has its state
     retired: tuple[NodePlace, ...] = ()  # their agents and reservations are being removed
     lost: frozenset[int] = frozenset()  # indexes in the lineup; a node that is cut off may come back
@@ -82,11 +82,11 @@ class Roster:
         return () if holder is None or holder in (*self.leaving, *self.retired) else (holder,)
 
     @property
-    def vacates(self) -> bool:
+    def should_vacate(self) -> bool:
         """Whether the group should save and end."""
         return self.vacate is not None and self.vacate.whole and not self.refusal
 
     @property
-    def untried(self) -> bool:
+    def is_untried(self) -> bool:
         """Whether the lineup has changed and has not trained yet."""
         return self.last_trained_size is not None

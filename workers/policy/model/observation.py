@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from keepstep.reasons import EventReason
-from workers.contract.agent_messages import AgentStatus, CheckpointFound, OutputsResult
+from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult
 from workers.contract.messages import (
     Grant,
     LastStep,
     RankReport,
     RunEnded,
 )
-from workers.policy.model.checkpoint_actions import Result, Task
+from workers.policy.model.checkpoint_actions import CheckpointTask, TaskResult
 from workers.policy.model.group import Group
 from workers.policy.model.group_state import EndRequest
 
@@ -22,7 +22,7 @@ AGENT_RETURN_S = 45.0  # if no new agent runs by then, the node is lost
 
 
 @dataclass(frozen=True)
-class AgentSeen:
+class AgentObservation:
     """What the coordinator knows about one agent. Ray reports ``died`` (its process ended), ``node_lost``, and ``alive`` for an agent that
     does not respond. ``missing_since``: when it stopped responding; ``heard_at``: when the status arrived."""
 
@@ -38,7 +38,7 @@ class AgentSeen:
 
 
 @dataclass(frozen=True)
-class Note:
+class AgentEvent:
     """An event from a node. ``again``: it may have been recorded before."""
 
     reason: EventReason
@@ -49,7 +49,7 @@ class Note:
 
 
 @dataclass(frozen=True)
-class Shutdown:
+class NodeShutdown:
     """A node has got SIGTERM, and stops by ``deadline``. ``since``: when the coordinator heard of it. Both are on its clock."""
 
     since: float
@@ -58,63 +58,63 @@ class Shutdown:
 
 
 @dataclass(frozen=True)
-class Observation:
+class GroupObservation:
     """All that a decision is based on. ``catalog``: checkpoints in storage, newest first; None: not read in this recovery yet."""
 
-    agents: tuple[AgentSeen, ...]  # of the lineup, in its order
-    catalog: tuple[CheckpointFound, ...] | None = None
+    agents: tuple[AgentObservation, ...]  # of the lineup, in its order
+    catalog: tuple[CatalogEntry, ...] | None = None
     catalog_problem: str | None = None
     end: EndRequest | None = None
     past_generation: int = -1  # newest generation of this attempt found in storage
     after_rollbacks: tuple[int, int] = (0, 0)  # the first (attempt, generation) that no mark in storage abandons
     refused: str | None = None  # why this attempt may not use the job's folder
     run_ended: RunEnded | None = None  # the outcome, if an earlier attempt stored one
-    tasks: frozenset[Task] = frozenset()  # running checkpoint tasks
+    tasks: frozenset[CheckpointTask] = frozenset()  # running checkpoint tasks
     storage_hangs: bool = False  # an abandoned call to storage has not returned
     fence: int = 0  # fencing token of the newest server
-    others: tuple[AgentSeen, ...] = ()  # agents of spares, leaving nodes and the copy holder
+    others: tuple[AgentObservation, ...] = ()  # agents of spares, leaving nodes and the copy holder
     grant: Grant | None = None  # the newest one
     released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
     outputs: OutputsResult | None = None
     last_step: LastStep | None = None  # before this generation, if ``incidents.needs_last_step``
-    shutdowns: dict[str, Shutdown] = field(default_factory=dict)  # by node id
+    shutdowns: dict[str, NodeShutdown] = field(default_factory=dict)  # by node id
     # since the last decision
-    results: tuple[Result, ...] = ()  # of checkpoint tasks
-    notes: tuple[Note, ...] = ()
+    results: tuple[TaskResult, ...] = ()  # of checkpoint tasks
+    notes: tuple[AgentEvent, ...] = ()
     lapse_s: float = 0.0  # time in which this process did not run; deadlines move by it
 
 
-def gone_agents(seen: Observation, now: float) -> list[AgentSeen]:
+def list_lost_agents(seen: GroupObservation, now: float) -> list[AgentObservation]:
     """Return agents whose process or node ended, or that have not responded for too long."""
-    return [a for a in seen.agents if a.died or a.node_lost or _silent(a, now)]
+    return [a for a in seen.agents if a.died or a.node_lost or _is_silent(a, now)]
 
 
-def holders(group: Group, seen: Observation) -> tuple[AgentSeen, ...]:
+def list_state_holders(group: Group, seen: GroupObservation) -> tuple[AgentObservation, ...]:
     """Return the agents whose memory can be used: those of the lineup and of leaving nodes."""
     leaving = {place.index for place in group.roster.leaving}
     return (*seen.agents, *(a for a in seen.others if a.index in leaving))
 
 
-def writers(group: Group, seen: Observation) -> tuple[AgentSeen, ...]:
+def list_checkpoint_writers(group: Group, seen: GroupObservation) -> tuple[AgentObservation, ...]:
     """Return the agents that can write a final checkpoint: those of the lineup, or else the copy holder."""
-    return seen.agents or tuple(a for a in holders(group, seen) if a.index in group.roster.copy.indexes)
+    return seen.agents or tuple(a for a in list_state_holders(group, seen) if a.index in group.roster.copy.indexes)
 
 
-def _silent(agent: AgentSeen, now: float) -> bool:
+def _is_silent(agent: AgentObservation, now: float) -> bool:
     return agent.missing_since is not None and now - agent.missing_since >= (AGENT_PAUSED_S if agent.alive else AGENT_LOST_S)
 
 
-def all_stopped(seen: Observation) -> bool:
+def are_all_ranks_stopped(seen: GroupObservation) -> bool:
     """Return whether no rank runs on any node."""
     return all(a.status and a.status.stopped for a in seen.agents)
 
 
-def copying(seen: Observation) -> bool:
+def is_copying_files(seen: GroupObservation) -> bool:
     """Return whether a node that responds is copying the script's files or logs."""
     return any(a.status and a.status.copying and a.missing_since is None and not a.node_lost for a in seen.agents)
 
 
-def storage_problem(group: Group, seen: Observation, *, needs_writes: bool) -> str | None:
+def find_storage_problem(group: Group, seen: GroupObservation, *, needs_writes: bool) -> str | None:
     """Return what the probe of a responding node has found."""
     for status in (a.status for a in seen.agents if a.status and a.missing_since is None):
         problem = status.storage.read_problem or (status.storage.write_problem if needs_writes else None)
@@ -123,9 +123,9 @@ def storage_problem(group: Group, seen: Observation, *, needs_writes: bool) -> s
     return None
 
 
-def ranks_of(group: Group, seen: Observation, serving: bool = False) -> tuple[RankReport, ...]:
+def list_rank_reports(group: Group, seen: GroupObservation, serving: bool = False) -> tuple[RankReport, ...]:
     """Return the reports of the current generation's training ranks, or of its ``serving`` ones, sorted by rank."""
     found = [r for a in seen.agents if a.status for r in a.status.ranks if r.generation == group.generation.number and r.serves == serving]
     if group.progress.reports_steps:  # updates before keepstep.start() are not steps
-        found = [r.uncounted() for r in found]
+        found = [r.without_counted_steps() for r in found]
     return tuple(sorted(found, key=lambda r: r.rank))

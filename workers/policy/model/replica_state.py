@@ -6,18 +6,18 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 
-class Remedy(StrEnum):
+class ReplicaRemedy(StrEnum):
     ROLL_BACK = "roll_back"
     SEPARATE = "separate"  # each rank saves its whole replica
     SKIP_STEP = "skip_step"  # only the last step differs
 
 
 @dataclass(frozen=True)
-class Difference:
+class ReplicaDifference:
     generation: int
     step: int
     ranks: tuple[int, int]  # one with the most common replica, and one with another
-    remedy: Remedy
+    remedy: ReplicaRemedy
     outlier: int | None = None  # a rank whose node is suspected
     why_script: str = ""  # why the script is to blame; empty if it is not, or if replicas differ on purpose
     evidence: str = ""  # empty until the arrays are named
@@ -28,25 +28,25 @@ class Difference:
 
 @dataclass(frozen=True)
 class ReplicaState:
-    difference: Difference | None = None  # until a later generation has restored its state
+    difference: ReplicaDifference | None = None  # until a later generation has restored its state
     blames_script: bool = False
     uncompared_after: int | None = None  # the last restart may have hidden a difference that began after this step
 
     @property
     def stay_apart(self) -> bool:
         """Whether the replicas will differ after a restart too."""
-        return self.blames_script or (self.difference is not None and self.difference.remedy is Remedy.SEPARATE)
+        return self.blames_script or (self.difference is not None and self.difference.remedy is ReplicaRemedy.SEPARATE)
 
     def compares(self, step: int) -> bool:
         """Return whether a difference at ``step`` would be a new one."""
         found = self.difference
-        return found is None or (found.remedy is Remedy.SKIP_STEP and bool(found.evidence) and step > found.step)
+        return found is None or (found.remedy is ReplicaRemedy.SKIP_STEP and bool(found.evidence) and step > found.step)
 
     def bars(self, step: int) -> bool:
         """Return whether the snapshots of ``step`` may mix replicas. A difference may have begun long before it showed."""
         found = self.difference
         if found is None:
             return False
-        if found.remedy is Remedy.SKIP_STEP:
+        if found.remedy is ReplicaRemedy.SKIP_STEP:
             return step == found.step
         return found.separate_from is None or step < found.separate_from

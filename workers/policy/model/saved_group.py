@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from workers.contract.agent_messages import AgentStatus
 from workers.policy.model.group import Group
 
-Stamp = tuple[int, int]  # (term, sequence) of a saved state; the highest is the newest
+StateStamp = tuple[int, int]  # (term, sequence) of a saved state; the highest is the newest
 
 
 @dataclass(frozen=True)
@@ -24,15 +24,15 @@ class SavedGroup:
     at: float = 0.0  # Unix time on the clock of the coordinator that saved it
 
     @property
-    def stamp(self) -> Stamp:
+    def stamp(self) -> StateStamp:
         return self.term, self.sequence
 
 
 @dataclass(frozen=True)
-class Found:
+class FollowResponse:
     """What a new coordinator learns from an agent. ``term``: the highest that it has followed; ``stamp``: the newest that it has seen."""
 
     status: AgentStatus
     term: int
     state: SavedGroup | None
-    stamp: Stamp
+    stamp: StateStamp

@@ -17,9 +17,9 @@ from keepstep.reasons import Reason
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Failure, FailureClass, Outcome
 from workers.contract.protection import StartKind
-from workers.policy.diagnosis.verdict import Verdict, secondary
+from workers.policy.diagnosis.verdict import FailureVerdict, is_secondary_failure
 from workers.policy.integrity.second_try import CRASHES, ERRORS, choose_pause, is_crash, request_rerun
-from workers.policy.model.causes import Cause
+from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
 
 OUT_OF_MEMORY_BUDGET = 3
@@ -33,12 +33,12 @@ LONGEST_SIGNATURE = 64  # characters; a job's row may hold thousands, and ranks 
 WAITS_FOR_DISK = "D"  # in /proc
 
 # Other user errors end a job as ``UserError``.
-USER_REASONS = {Cause.INCOMPLETE: Reason.INCOMPLETE}
+USER_REASONS = {FailureCause.INCOMPLETE: Reason.INCOMPLETE}
 # A restart would only repeat these, so they end the job whatever its budgets are.
-FINAL_REASONS = {Cause.LOW_PROTECTION: Reason.PROTECTION_TOO_LOW, Cause.INTERNAL_ERROR: Reason.INTERNAL_ERROR}
+FINAL_REASONS = {FailureCause.LOW_PROTECTION: Reason.PROTECTION_TOO_LOW, FailureCause.INTERNAL_ERROR: Reason.INTERNAL_ERROR}
 
 
-class Stop(NamedTuple):
+class RestartRefusal(NamedTuple):
     """Why the ranks do not restart. With the outcome LOST, the job gets another attempt."""
 
     reason: Reason
@@ -46,7 +46,7 @@ class Stop(NamedTuple):
     outcome: Outcome = Outcome.FAILED
 
 
-class Limits(Protocol):
+class RestartLimits(Protocol):
     """Limits from the spec of a job or a group."""
 
     @property
@@ -56,11 +56,11 @@ class Limits(Protocol):
 
 
 @dataclass(frozen=True)
-class Budget:
+class RestartBudget:
     """The budget of a failure class. ``same``: this many equal failures in a row without a new step end the attempt."""
 
     paid_by: FailureClass  # this class's budget pays
-    budget: Callable[[Limits], int]  # restarts; see ``count_spent``
+    budget: Callable[[RestartLimits], int]  # restarts; see ``count_spent``
     same: int
     without_steps: bool = False  # ``same`` also applies to scripts that report no steps
     remedy: Callable[[GroupSpec], str] = lambda spec: ""  # what the user can do about it
@@ -75,25 +75,25 @@ def _disk_advice(spec: GroupSpec) -> str:
     return ". Free some space there, or point checkpoint.storage or TMPDIR to a larger disk"
 
 
-TABLE: dict[FailureClass, Budget] = {
-    FailureClass.USER: Budget(FailureClass.USER, lambda s: 1 if s.max_user_errors == "auto" else s.max_user_errors, 2, True),
-    FailureClass.OUT_OF_MEMORY: Budget(FailureClass.OUT_OF_MEMORY, lambda s: OUT_OF_MEMORY_BUDGET, 2, True, _memory_advice),
-    FailureClass.DISK_FULL: Budget(FailureClass.DISK_FULL, lambda s: DISK_FULL_BUDGET, 2, True, _disk_advice),
-    FailureClass.INFRASTRUCTURE: Budget(FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=6),
-    FailureClass.UNKNOWN: Budget(FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=3),
-    FailureClass.INTERNAL: Budget(FailureClass.INFRASTRUCTURE, lambda s: 0, same=1),  # only a forged report has such a failure
+TABLE: dict[FailureClass, RestartBudget] = {
+    FailureClass.USER: RestartBudget(FailureClass.USER, lambda s: 1 if s.max_user_errors == "auto" else s.max_user_errors, 2, True),
+    FailureClass.OUT_OF_MEMORY: RestartBudget(FailureClass.OUT_OF_MEMORY, lambda s: OUT_OF_MEMORY_BUDGET, 2, True, _memory_advice),
+    FailureClass.DISK_FULL: RestartBudget(FailureClass.DISK_FULL, lambda s: DISK_FULL_BUDGET, 2, True, _disk_advice),
+    FailureClass.INFRASTRUCTURE: RestartBudget(FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=6),
+    FailureClass.UNKNOWN: RestartBudget(FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=3),
+    FailureClass.INTERNAL: RestartBudget(FailureClass.INFRASTRUCTURE, lambda s: 0, same=1),  # only a forged report has such a failure
 }
 
 
-def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, Stop | None]:
+def charge_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[Group, RestartRefusal | None]:
     """Record the failure and delay the next start if failures repeat. Return also why the ranks must not restart, if so."""
     if verdict.cause in FINAL_REASONS:
-        return group, Stop(FINAL_REASONS[verdict.cause], "")
+        return group, RestartRefusal(FINAL_REASONS[verdict.cause], "")
     restart = group.spec.restart
     failure, pause_s = _assess_failure(group, now, verdict)
     failures = trim_failures((*(f for f in group.history.failures if now - f.at <= restart.window_s), failure), restart)
     repeats = _count_same(failures) if group.progress.reports_steps else _count_quick(failures, verdict)
-    charged = group.with_history(failures=failures, not_before=now + max(pause_s, back_off(repeats)))
+    charged = group.with_history(failures=failures, not_before=now + max(pause_s, backoff_s(repeats)))
     if verdict.kind == FailureClass.USER and restart.max_user_errors == "auto":
         return charged, _judge_user_error(group, verdict)
     if verdict.kind in (FailureClass.USER, FailureClass.OUT_OF_MEMORY):
@@ -104,12 +104,12 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, Stop | No
     return charged, stop._replace(outcome=Outcome.LOST) if stop else None
 
 
-def _assess_failure(group: Group, now: float, verdict: Verdict) -> tuple[Failure, int]:
+def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[Failure, int]:
     """Return its record, and the seconds that a second try should wait."""
     failure = Failure(now, verdict.kind, verdict.cause.value, shorten_signature(verdict.signature), group.progress.reached_step)
     failure = replace(failure, is_drill=verdict.drill is not None, is_excused=verdict.from_outside or _may_be_outage(group, verdict))
     blamed = group.report_of(verdict.rank)
-    is_sigstop = verdict.cause == Cause.HANG and verdict.kind == FailureClass.INFRASTRUCTURE
+    is_sigstop = verdict.cause == FailureCause.HANG and verdict.kind == FailureClass.INFRASTRUCTURE
     if is_crash(failure) and not is_sigstop:
         return request_rerun(group, failure, blamed), 0
     is_error = verdict.kind == FailureClass.USER and verdict.cause in ERRORS
@@ -120,13 +120,13 @@ def _assess_failure(group: Group, now: float, verdict: Verdict) -> tuple[Failure
     return replace(failure, rerun_step=step), choose_pause(group, blamed, now) if is_error else 0
 
 
-def count_spent(failures: Sequence[Failure], payer: FailureClass, limits: Limits, step: int | None) -> int:
+def count_spent(failures: Sequence[Failure], payer: FailureClass, limits: RestartLimits, step: int | None) -> int:
     """Count the failures that weigh on a budget of a job that has reached ``step``."""
     counts_all = payer == FailureClass.USER and limits.max_user_errors != "auto"
     return sum(TABLE[f.kind].paid_by == payer for f in (failures if counts_all else _since_progress(failures, step)))
 
 
-def trim_failures(failures: Sequence[Failure], limits: Limits) -> tuple[Failure, ...]:
+def trim_failures(failures: Sequence[Failure], limits: RestartLimits) -> tuple[Failure, ...]:
     """Keep the newest failures of each budget, so that a flood of one class does not refill another."""
     counts = Counter[FailureClass]()
     kept, stalled = [], len(_since_progress(failures, None))
@@ -145,27 +145,27 @@ def _since_progress(failures: Sequence[Failure], step: int | None) -> Sequence[F
     return failures[steps.index(max(steps)) :]
 
 
-def _judge_user_error(group: Group, verdict: Verdict) -> Stop | None:
+def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
     """Allow one more try if the job has trained since its last error, and would resume. ``group`` lacks the new failure."""
     reason = USER_REASONS.get(verdict.cause, Reason.USER_ERROR)
     step = group.progress.reached_step or 0
     first_step = group.spec.origin.step if group.spec.origin else 0
     if verdict.cause not in ERRORS or step <= first_step:
-        return Stop(reason, "")
+        return RestartRefusal(reason, "")
     errors = [f for f in group.history.failures if f.kind == FailureClass.USER and f.cause in ERRORS]
     here = [f for f in errors if (f.step or 0) >= step]
     if len(here) > 1:
-        return Stop(reason, f"a third try got no further; `keepstep incidents {group.spec.job_id}` has the first error")
+        return RestartRefusal(reason, f"a third try got no further; `keepstep incidents {group.spec.job_id}` has the first error")
     if here and not _is_other_exception(verdict, here[0]):
-        return Stop(reason, "a second try got no further")
+        return RestartRefusal(reason, "a second try got no further")
     if {step - 2, step - 1} <= {f.step for f in errors}:  # no start lives long enough to leave an older state to go back to
-        return Stop(reason, "the script fails after each step")
-    return None if _would_resume(group) else Stop(reason, "")
+        return RestartRefusal(reason, "the script fails after each step")
+    return None if _would_resume(group) else RestartRefusal(reason, "")
 
 
-def _is_other_exception(verdict: Verdict, earlier: Failure) -> bool:
+def _is_other_exception(verdict: FailureVerdict, earlier: Failure) -> bool:
     """Exit codes do not tell errors apart."""
-    return verdict.cause == earlier.cause == Cause.EXCEPTION and shorten_signature(verdict.signature) != earlier.signature
+    return verdict.cause == earlier.cause == FailureCause.EXCEPTION and shorten_signature(verdict.signature) != earlier.signature
 
 
 def _would_resume(group: Group) -> bool:
@@ -175,44 +175,54 @@ def _would_resume(group: Group) -> bool:
     return group.expects_steps and level is not ProtectionLevel.NONE
 
 
-def _check_budget(group: Group, verdict: Verdict) -> Stop | None:
+def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
     price, spec = TABLE[verdict.kind], group.spec
     spent = count_spent(group.history.failures, price.paid_by, spec.restart, group.progress.reached_step)
     budget, same = price.budget(spec.restart), _count_same(group.history.failures)
     if spent > budget and verdict.kind == FailureClass.USER:
-        return Stop(USER_REASONS.get(verdict.cause, Reason.USER_ERROR), f"the script has failed {spent} times" if budget else "")
+        return RestartRefusal(USER_REASONS.get(verdict.cause, Reason.USER_ERROR), f"the script has failed {spent} times" if budget else "")
     if spent > budget:
-        return Stop(Reason.BUDGET_SPENT, f"the budget of {budget} restarts without a new step is spent{price.remedy(spec)}")
+        return RestartRefusal(Reason.BUDGET_SPENT, f"the budget of {budget} restarts without a new step is spent{price.remedy(spec)}")
     if same >= price.same and _knows_progress(group, verdict):
-        return Stop(Reason.NO_PROGRESS, f"the same failure occurred {same} times in a row without a new step{price.remedy(spec)}")
+        return RestartRefusal(Reason.NO_PROGRESS, f"the same failure occurred {same} times in a row without a new step{price.remedy(spec)}")
     return None
 
 
-def _knows_progress(group: Group, verdict: Verdict) -> bool:
-    return group.expects_steps or TABLE[verdict.kind].without_steps or (verdict.cause == Cause.HANG and group.progress.counted_step != 0)
+def _knows_progress(group: Group, verdict: FailureVerdict) -> bool:
+    return (
+        group.expects_steps
+        or TABLE[verdict.kind].without_steps
+        or (verdict.cause == FailureCause.HANG and group.progress.counted_step != 0)
+    )
 
 
-def _blame_script(group: Group, verdict: Verdict) -> Stop | None:
+def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
     """End a job whose crash or hang has outlasted an attempt. The server gives the next attempt other nodes if it can."""
     if verdict.cause not in CRASHES or group.history.failures[-1].is_excused:
         return None
     failures = tuple(f for f in group.history.failures if not (f.is_drill or f.is_excused))
     same = _count_same(failures)
     if _knows_progress(group, verdict) and same > TABLE[verdict.kind].same:
-        return Stop(Reason.NO_PROGRESS, f"the same failure occurred {same} times in a row without a new step, also in a new attempt")
+        return RestartRefusal(
+            Reason.NO_PROGRESS, f"the same failure occurred {same} times in a row without a new step, also in a new attempt"
+        )
     similar = sum((f.kind, f.cause) == (verdict.kind, verdict.cause) for f in _since_progress(failures, group.progress.reached_step))
     if similar > max(CRASH_BUDGET, group.spec.restart.max_infrastructure) + 1:
-        return Stop(Reason.NO_PROGRESS, f"such a failure occurred {similar} times without a new step")
+        return RestartRefusal(Reason.NO_PROGRESS, f"such a failure occurred {similar} times without a new step")
     return None
 
 
-def _may_be_outage(group: Group, verdict: Verdict) -> bool:
+def _may_be_outage(group: Group, verdict: FailureVerdict) -> bool:
     """Return whether a script that has trained lost a connection, or waits for a disk. An outage does that on every node."""
     blamed = group.report_of(verdict.rank)
-    return group.progress.reached_step is not None and blamed is not None and (secondary(blamed) or blamed.os_state == WAITS_FOR_DISK)
+    return (
+        group.progress.reached_step is not None
+        and blamed is not None
+        and (is_secondary_failure(blamed) or blamed.os_state == WAITS_FOR_DISK)
+    )
 
 
-def back_off(same: int) -> float:
+def backoff_s(same: int) -> float:
     """Return the delay of the next start in seconds, after ``same`` equal failures in a row without a new step."""
     return 0.0 if same < 2 else min(BACK_OFF_S * 2.0 ** min(same - 2, 20), BACK_OFF_LONGEST_S)
 
@@ -223,7 +233,7 @@ def shorten_signature(signature: str) -> str:
     return hashlib.sha256(signature.encode(errors="backslashreplace")).hexdigest()
 
 
-def _count_quick(failures: tuple[Failure, ...], newest: Verdict) -> int:
+def _count_quick(failures: tuple[Failure, ...], newest: FailureVerdict) -> int:
     """Count the newest equal failures in quick succession, the sign of a script that cannot run."""
     quick = 1
     if newest.from_outside:

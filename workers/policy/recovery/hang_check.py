@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RankStacks
 from workers.contract.messages import RankReport
-from workers.policy.diagnosis.hang_proof import Activity, Silence, activity, describe_pause, is_certain, judge_hang
-from workers.policy.diagnosis.rank_progress import is_unattached, silence, suspicious_after
-from workers.policy.diagnosis.verdict import Verdict
+from workers.policy.diagnosis.hang_proof import GroupSilence, RankActivity, classify_activity, describe_pause, is_hang_proven, judge_hang
+from workers.policy.diagnosis.rank_progress import is_unattached, measure_silence, stack_check_delay_s
+from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.actions import TakeStacks
-from workers.policy.model.causes import Cause
+from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import REPEAT_S, Group
-from workers.policy.model.observation import Observation
-from workers.policy.recovery.serving_ranks import needed
+from workers.policy.model.observation import GroupObservation
+from workers.policy.recovery.serving_ranks import list_needed_serving_ranks
 
 AGAIN_S, SELDOM_S = 10.0, 60.0  # shortest and longest time between two checks of a long pause
 STACKS_S = 6.0  # after the time limit, wait this long for the stacks of all ranks
@@ -31,18 +31,18 @@ class HangCheck:
     """``verdict``: why the group hangs; None if it may continue."""
 
     group: Group
-    verdict: Verdict | None = None
+    verdict: FailureVerdict | None = None
     actions: tuple[TakeStacks, ...] = ()
     look_again_at: float | None = None
     all_ranks: bool = True  # False: restarting the blamed rank may be enough
 
 
-def check_hang(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> HangCheck:
+def check_hang(group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float) -> HangCheck:
     """Check the ranks of the current generation for a hang."""
-    silent = silence(group, seen, ranks, now)
+    silent = measure_silence(group, seen, ranks, now)
     if silent is None:
         return HangCheck(group.with_generation(stacks_asked_at=None))
-    look_after = min(silent.limit, suspicious_after(group, ranks)) if silent.steps else silent.limit
+    look_after = min(silent.limit, stack_check_delay_s(group, ranks)) if silent.steps else silent.limit
     if silent.age <= look_after:
         return HangCheck(group.with_generation(stacks_asked_at=None), look_again_at=silent.since + look_after + 0.05)
     asked_at = group.generation.stacks_asked_at
@@ -51,11 +51,11 @@ def check_hang(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
     stacks = _all_stacks(seen, asked_at)
     if stacks is None and now - asked_at < (STACKS_S if silent.over else LOST_S):
         return HangCheck(group, actions=(TakeStacks(asked_at),), look_again_at=max(asked_at + STACKS_S, now + REPEAT_S))
-    if stacks is not None and (frozen := _frozen(needed(group, ranks), stacks)):
+    if stacks is not None and (frozen := _list_frozen_ranks(list_needed_serving_ranks(group, ranks), stacks)):
         return HangCheck(group, judge_hang(frozen, stacks, silent, certain=True), all_ranks=silent.over)
     is_seen_from_outside = group.progress.counted_step is not None or any(r.has_stepped_down or r.has_left_trainer for r in ranks)
     is_seen_from_outside |= is_unattached(group, ranks)
-    certain = stacks is not None and is_certain(group.spec, ranks, stacks, _hung_before(group) or is_seen_from_outside)
+    certain = stacks is not None and is_hang_proven(group.spec, ranks, stacks, _has_hung_before(group) or is_seen_from_outside)
     if silent.over or certain:
         return HangCheck(group, judge_hang(ranks, stacks or _received_stacks(seen, asked_at), silent, certain))
     next_at = asked_at + min(SELDOM_S, max(AGAIN_S, silent.age / 2))
@@ -64,35 +64,35 @@ def check_hang(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
     return HangCheck(_report_pause(group, ranks, stacks, silent, now), look_again_at=min(next_at, silent.over_at + 0.05))
 
 
-def _frozen(serving: tuple[RankReport, ...], stacks: dict[int, RankStacks]) -> list[RankReport]:
+def _list_frozen_ranks(serving: tuple[RankReport, ...], stacks: dict[int, RankStacks]) -> list[RankReport]:
     """Return the serving ranks that are stopped. Nothing else proves their hang, because waiting is their job."""
-    return [r for r in serving if activity(r, stacks.get(r.rank), on_gpus=False) is Activity.STOPPED]
+    return [r for r in serving if classify_activity(r, stacks.get(r.rank), on_gpus=False) is RankActivity.STOPPED]
 
 
-def _hung_before(group: Group) -> bool:
+def _has_hung_before(group: Group) -> bool:
     """Return whether the job has hung before and made no new step since."""
-    return any(f.cause == Cause.HANG and f.step == group.progress.best_step for f in group.history.failures)
+    return any(f.cause == FailureCause.HANG and f.step == group.progress.best_step for f in group.history.failures)
 
 
 def _request_stacks(group: Group, now: float) -> HangCheck:
     return HangCheck(group.with_generation(stacks_asked_at=now), actions=(TakeStacks(now),), look_again_at=now + STACKS_S)
 
 
-def _all_stacks(seen: Observation, asked_at: float) -> dict[int, RankStacks] | None:
+def _all_stacks(seen: GroupObservation, asked_at: float) -> dict[int, RankStacks] | None:
     """Return the stacks by rank, or None until every agent has answered."""
     known = [a.status for a in seen.agents if a.status is not None]
     return None if any(s.stacks_of != asked_at for s in known) else _received_stacks(seen, asked_at)
 
 
-def _received_stacks(seen: Observation, asked_at: float) -> dict[int, RankStacks]:
+def _received_stacks(seen: GroupObservation, asked_at: float) -> dict[int, RankStacks]:
     return {s.rank: s for a in seen.agents if a.status is not None and a.status.stacks_of == asked_at for s in a.status.stacks}
 
 
-def _report_pause(group: Group, ranks: tuple[RankReport, ...], stacks: dict[int, RankStacks], silent: Silence, now: float) -> Group:
+def _report_pause(group: Group, ranks: tuple[RankReport, ...], stacks: dict[int, RankStacks], silent: GroupSilence, now: float) -> Group:
     """Record an event for a long pause, once per attempt and place: evaluations and similar work repeat."""
     rank, place, text = describe_pause(ranks, stacks, silent)
     is_loading = is_unattached(group, ranks) and not any(r.step or r.updates for r in ranks)
     shortest_s = group.spec.timeouts.start_s if is_loading else MIN_PAUSE_S
     if silent.age < shortest_s or place in group.log.pauses:
         return group
-    return group.with_log(pauses=(*group.log.pauses, place)[-KEPT_PAUSES:]).say(now, EventReason.LONG_PAUSE, text, rank)
+    return group.with_log(pauses=(*group.log.pauses, place)[-KEPT_PAUSES:]).with_event(now, EventReason.LONG_PAUSE, text, rank)

@@ -11,12 +11,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
-from workers.policy.checkpoints.checkpointing import busy
-from workers.policy.checkpoints.final_checkpoint import save_last
-from workers.policy.membership.active_nodes import best_lineup
+from workers.policy.checkpoints.checkpointing import has_running_task
+from workers.policy.checkpoints.final_checkpoint import save_final_checkpoint
+from workers.policy.membership.active_nodes import choose_active_nodes
 from workers.policy.model.actions import StopRanks
-from workers.policy.model.group import REPEAT_S, Decision, Group, Stage, Turn
-from workers.policy.model.observation import Observation
+from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
+from workers.policy.model.observation import GroupObservation
 from workers.policy.shutdown import lose_group
 
 GRANT_S = 4.0  # for the server to grant a replacement
@@ -32,18 +32,18 @@ def must_save_copy(group: Group, now: float) -> bool:
     return roster.needs_copy and must_give_way and not _prefers_new_node(group, now)
 
 
-def save_copy(group: Group, seen: Observation, now: float) -> Turn:
+def save_copy(group: Group, seen: GroupObservation, now: float) -> Transition:
     """End the attempt once the holder has saved its copy. While it cannot, let a replacement fetch the copy instead."""
-    if not busy(seen):
+    if not has_running_task(seen):
         if group.roster.lost and _prefers_new_node(group, now):
-            return group.go(Stage.REPLACING, now)
+            return group.go(CoordinatorState.REPLACING, now)
         if not group.roster.lost and (problem := _find_transient_problem(group)):
             return _fetch_again(group, now, problem)
         if group.checkpointing.last_problem is not None and _find_transient_problem(group):
             return _write_again(group, now)
-    last = save_last(group, seen, now)
+    last = save_final_checkpoint(group, seen, now)
     if isinstance(last, tuple):
-        return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
+        return GroupDecision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
     lost = lose_group(group, now, Reason.NODE_LOST, _explain_end(group, now)).group
     return replace(lost, since=group.since)  # its time to save does not start over
 
@@ -52,7 +52,7 @@ def _prefers_new_node(group: Group, now: float) -> bool:
     """Return whether the holder cannot save its copy, but a node can take it."""
     if group.checkpointing.last_problem is not None:
         return bool(group.roster.spares)
-    return group.storage_wait is not None and best_lineup(group, now) is not None
+    return group.storage_wait is not None and choose_active_nodes(group, now) is not None
 
 
 def _find_transient_problem(group: Group) -> str | None:
@@ -62,18 +62,18 @@ def _find_transient_problem(group: Group) -> str | None:
     return group.checkpointing.last_problem or (group.storage_wait.problem if group.storage_wait else None)
 
 
-def _fetch_again(group: Group, now: float, problem: str) -> Decision:
+def _fetch_again(group: Group, now: float, problem: str) -> GroupDecision:
     text = f"the holder cannot save the copy either, so the replacement will try to get it again: {problem}"
-    group = group.say(now, EventReason.STATE_UNUSABLE, text).go(Stage.STOPPING, now)
+    group = group.with_event(now, EventReason.STATE_UNUSABLE, text).go(CoordinatorState.STOPPING, now)
     checkpointing = replace(group.checkpointing, last_problem=None)
     group = replace(group, checkpointing=checkpointing, storage_wait=None)
     group = group.with_history(not_before=now + REFETCH_S)
-    return Decision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
+    return GroupDecision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
 
 
-def _write_again(group: Group, now: float) -> Turn:
+def _write_again(group: Group, now: float) -> Transition:
     if now < group.checkpointing.retry_at:
-        return Decision(group, (), "WaitingForReplacement", now + REPEAT_S)
+        return GroupDecision(group, (), "WaitingForReplacement", now + REPEAT_S)
     return replace(group, checkpointing=replace(group.checkpointing, last_problem=None))
 
 

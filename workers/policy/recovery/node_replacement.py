@@ -18,23 +18,29 @@ from workers.contract.agent_messages import AgentStatus
 from workers.contract.group_spec import grace_period
 from workers.contract.health import RECORDED_MARK
 from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
-from workers.policy.checkpoints.checkpointing import busy
-from workers.policy.checkpoints.schedule import common_pin, step_ahead
-from workers.policy.diagnosis.incidents import amend, new_incident, put
-from workers.policy.diagnosis.verdict import Verdict
-from workers.policy.membership.active_nodes import Lineup, best_lineup, shun, sizes
-from workers.policy.membership.lost_nodes import FILES_LOST, losses
-from workers.policy.model.actions import Action, PauseRanks, StopRanks, TerminateRanks
-from workers.policy.model.causes import Cause
-from workers.policy.model.group import REPEAT_S, Decision, Group, Stage, Turn
-from workers.policy.model.group_state import Move, Recovery
-from workers.policy.model.observation import Observation
-from workers.policy.preemption import at_rung, lacks_snapshot_memory, refuse_early, started_small, too_few_nodes
+from workers.policy.checkpoints.checkpointing import has_running_task
+from workers.policy.checkpoints.schedule import choose_future_step, find_common_pin
+from workers.policy.diagnosis.incidents import amend_incident, new_incident, put_incident
+from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.membership.active_nodes import ActiveNodes, choose_active_nodes, list_allowed_sizes, shun_node
+from workers.policy.membership.lost_nodes import FILES_LOST, find_lost_nodes
+from workers.policy.model.actions import CoordinatorAction, PauseRanks, StopRanks, TerminateRanks
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
+from workers.policy.model.group_state import PlannedMove, RecoveryProgress
+from workers.policy.model.observation import GroupObservation
+from workers.policy.preemption import end_undersized_group, has_started_small, is_at_rung, lacks_snapshot_memory, refuse_early
 from workers.policy.recovery.budget import TABLE
 from workers.policy.recovery.last_copy import must_save_copy
-from workers.policy.recovery.on_failure import fail, lose_for, node_names, node_verdict, not_ready
+from workers.policy.recovery.on_failure import (
+    format_node_names,
+    handle_failure,
+    handle_unready_nodes,
+    lose_with_incident,
+    lost_node_verdict,
+)
 from workers.policy.shutdown import STOP_LIMIT_S, lose_group
-from workers.policy.snapshots.restore_plan import without_storage
+from workers.policy.snapshots.restore_plan import find_state_in_memory
 
 PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
 MONITOR_S = 30.0  # for a node's monitor to find the fault that ranks have hit
@@ -47,24 +53,24 @@ BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
 # lost nodes
 
 
-def after_loss(group: Group, seen: Observation, now: float) -> Turn:
+def handle_lost_nodes(group: Group, seen: GroupObservation, now: float) -> Transition:
     """Handle lost nodes between two generations: replace them, or end the attempt if it has nothing worth keeping."""
     index = min(group.roster.lost)
-    verdict, evidence = node_verdict(group, seen, index, now), losses(group, seen, now)[index].evidence
+    verdict, evidence = lost_node_verdict(group, seen, index, now), find_lost_nodes(group, seen, now)[index].evidence
     if group.recovery is not None and _follows_from_loss(group, verdict):
         facts = {"cause": verdict.cause.value, "kind": verdict.kind, "evidence": evidence, "hint": "", "action": FollowUp.REPLACE}
-        group = amend(group, **facts, at=min(verdict.at, group.recovery.incident.at), blamed_node=verdict.node, blamed_rank=None)
+        group = amend_incident(group, **facts, at=min(verdict.at, group.recovery.incident.at), blamed_node=verdict.node, blamed_rank=None)
     if group.first or len(group.roster.lost) == len(group.members) or _has_lost_all_snapshots(group):
-        return lose_for(group, now, verdict, verdict.node, Reason.NODE_LOST, f"{evidence}, so the job needs other nodes")
+        return lose_with_incident(group, now, verdict, verdict.node, Reason.NODE_LOST, f"{evidence}, so the job needs other nodes")
     if group.recovery is None:
-        return fail(group, now, verdict)
+        return handle_failure(group, now, verdict)
     if must_save_copy(group, now):
         return _stop_waiting(group, now, f"{evidence}, and the node with the copy of its state cannot keep that")
-    return replace_nodes(group if group.stage is Stage.REPLACING else group.go(Stage.REPLACING, now), seen, now)
+    return replace_nodes(group if group.stage is CoordinatorState.REPLACING else group.go(CoordinatorState.REPLACING, now), seen, now)
 
 
-def _stop_waiting(group: Group, now: float, why: str) -> Turn:
-    return group.go(Stage.SAVING, now) if group.depends_on_holder else lose_group(group, now, Reason.NODE_LOST, why)
+def _stop_waiting(group: Group, now: float, why: str) -> Transition:
+    return group.go(CoordinatorState.SAVING, now) if group.depends_on_holder else lose_group(group, now, Reason.NODE_LOST, why)
 
 
 def _has_lost_all_snapshots(group: Group) -> bool:
@@ -72,7 +78,7 @@ def _has_lost_all_snapshots(group: Group) -> bool:
     return group.may_hold_state and not group.roster.leaving and len(group.roster.lost) == len(group.spec.nodes) > 1
 
 
-def _follows_from_loss(group: Group, verdict: Verdict) -> bool:
+def _follows_from_loss(group: Group, verdict: FailureVerdict) -> bool:
     """Return whether the open incident was the first sign of this loss. A node's ranks and agent often end before Ray misses the node."""
     assert group.recovery is not None
     incident = group.recovery.incident
@@ -80,9 +86,9 @@ def _follows_from_loss(group: Group, verdict: Verdict) -> bool:
     return related and incident.cause != verdict.cause and group.recovery.stopped_at is None
 
 
-def needs_new_lineup(group: Group, now: float) -> bool:
+def needs_node_change(group: Group, now: float) -> bool:
     """Return whether stopped ranks should not simply restart on the same nodes."""
-    return not group.first and (best_lineup(group, now) != group.spec.nodes or _failed_on_sick_node(group, now))
+    return not group.first and (choose_active_nodes(group, now) != group.spec.nodes or _failed_on_sick_node(group, now))
 
 
 def _failed_on_sick_node(group: Group, now: float) -> bool:
@@ -92,56 +98,60 @@ def _failed_on_sick_node(group: Group, now: float) -> bool:
     return any(p.index in group.roster.sick and p.node_id == group.recovery.incident.blamed_node for p in group.spec.nodes)
 
 
-def replace_nodes(group: Group, seen: Observation, now: float) -> Turn:
+def replace_nodes(group: Group, seen: GroupObservation, now: float) -> Transition:
     """Wait until no rank runs and enough nodes are ready, then change the lineup."""
-    lost = losses(group, seen, now)
-    if not lost and not needs_new_lineup(group, now):  # the node is back
-        if group.recovery is not None and not group.roster.untried:
-            group = amend(group, action=FollowUp.RESTART)
-        return group.go(Stage.STOPPING, now)
+    lost = find_lost_nodes(group, seen, now)
+    if not lost and not needs_node_change(group, now):  # the node is back
+        if group.recovery is not None and not group.roster.is_untried:
+            group = amend_incident(group, action=FollowUp.RESTART)
+        return group.go(CoordinatorState.STOPPING, now)
     running = [a for a in seen.agents if not (lost[a.index].ranks_ended if a.index in lost else _has_stopped(group, a.status))]
     waited_s, limit_s = now - group.since, group.spec.timeouts.replace_s
     if running and waited_s > max(limit_s, STOP_LIMIT_S):
-        return lose_group(group, now, Reason.NODE_LOST, f"these nodes did not confirm the end of their ranks: {node_names(group, running)}")
+        return lose_group(
+            group, now, Reason.NODE_LOST, f"these nodes did not confirm the end of their ranks: {format_node_names(group, running)}"
+        )
     if running:
-        return Decision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
+        return GroupDecision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
     if _needs_lost_nodes(group, seen):
         return _await_lost_nodes(group, seen, now)
     if changed := next((a.status.problem for a in seen.others if a.status and a.status.input_changed), None):
         evidence = f"the replacement node cannot prepare the job: {changed}"
-        return not_ready(group, seen, now, Verdict(FailureClass.USER, Cause.CANNOT_PREPARE, None, evidence, "cannot_prepare", now))
-    lineup = best_lineup(group, now)
+        return handle_unready_nodes(
+            group, seen, now, FailureVerdict(FailureClass.USER, FailureCause.CANNOT_PREPARE, None, evidence, "cannot_prepare", now)
+        )
+    lineup = choose_active_nodes(group, now)
     if lineup is not None and lineup != group.spec.nodes:
         for place in group.spec.nodes:
-            group = shun(group, place, now) if place.index in lost and lost[place.index].shunned else group
+            group = shun_node(group, place, now) if place.index in lost and lost[place.index].shunned else group
         # Not handled at once: the observation still shows the old lineup.
-        return Decision(_line_up(group, lineup, now).go(Stage.STOPPING, now), (), "LineupChanged", now)
-    enough_coming = len(group.spec.nodes) - len(lost) + len(group.roster.spares) >= sizes(group)[-1]
+        return GroupDecision(_activate_nodes(group, lineup, now).go(CoordinatorState.STOPPING, now), (), "LineupChanged", now)
+    enough_coming = len(group.spec.nodes) - len(lost) + len(group.roster.spares) >= list_allowed_sizes(group)[-1]
     if lineup is None and waited_s > limit_s and not enough_coming:
         text = f"no replacement was free within timeouts.replace_s = {limit_s:g} s, so the job frees its other nodes"
         return _stop_waiting(group, now, text)
-    return Decision(group, (), "WaitingForReplacement", now + REPEAT_S)
+    return GroupDecision(group, (), "WaitingForReplacement", now + REPEAT_S)
 
 
-def _needs_lost_nodes(group: Group, seen: Observation) -> bool:
+def _needs_lost_nodes(group: Group, seen: GroupObservation) -> bool:
     """Return whether the network may have cut off several nodes, without which the job would go back to a checkpoint."""
     roster = group.roster
-    if len(roster.lost) < 2 or roster.lost <= roster.draining or roster.untried or not group.may_hold_state:
+    if len(roster.lost) < 2 or roster.lost <= roster.draining or roster.is_untried or not group.may_hold_state:
         return False
     others = tuple(agent for agent in seen.agents if agent.index not in roster.lost)
     statuses = [agent.status for agent in others if agent.status]
     newest = max((held.step for status in statuses for held in status.holdings), default=0)
     unsaved = newest - (group.checkpoint_step or group.spec.committed_step)
     is_cut = any(status.broken_links for status in statuses)
-    return is_cut and unsaved > FEW_STEPS and without_storage(group, replace(seen, agents=others)) is None
+    return is_cut and unsaved > FEW_STEPS and find_state_in_memory(group, replace(seen, agents=others)) is None
 
 
-def _await_lost_nodes(group: Group, seen: Observation, now: float) -> Decision:
+def _await_lost_nodes(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
     """Wait for nodes that are still in the cluster. The others return with a new id, and only a new attempt finds their snapshots."""
     lost = [agent for agent in seen.agents if agent.index in group.roster.lost]
     if not all(agent.node_lost for agent in lost) and now - group.since < min(CUT_OFF_S, group.spec.timeouts.replace_s):
-        return Decision(group, (), "WaitingForNetwork", now + REPEAT_S)
-    text = f"the newest state is incomplete without these nodes, so a new attempt waits for them: {node_names(group, lost)}"
+        return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
+    text = f"the newest state is incomplete without these nodes, so a new attempt waits for them: {format_node_names(group, lost)}"
     return lose_group(group, now, Reason.NODE_LOST, text)
 
 
@@ -149,7 +159,7 @@ def _has_stopped(group: Group, status: AgentStatus | None) -> bool:
     return status is not None and status.stopped and status.fenced >= group.generation.number
 
 
-def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
+def _activate_nodes(group: Group, lineup: ActiveNodes, now: float) -> Group:
     roster, before = group.roster, group.spec.nodes
     staying = set(before) & set(lineup)
     out, new = [place for place in before if place not in staying], [place for place in lineup if place not in staying]
@@ -161,11 +171,11 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
     if group.recovery is not None:
         incident = group.recovery.incident
         faults = [fault for fault in _faults(group, out) if fault not in incident.message]  # the monitor may be slower than a rank's crash
-        group = amend(group, action=action, action_reason=text, hint="; ".join(filter(None, (incident.hint, *faults))))
+        group = amend_incident(group, action=action, action_reason=text, hint="; ".join(filter(None, (incident.hint, *faults))))
     if roster.lost and group.may_hold_state and "://" in group.spec.storage_url.removeprefix("file://"):
-        group = group.say(now, EventReason.WORK_SKIPPED, FILES_LOST)
+        group = group.with_event(now, EventReason.WORK_SKIPPED, FILES_LOST)
     with_state = [] if group.depends_on_holder else [place for place in out if place.index not in roster.lost]
-    group = group.with_roster(
+    group = group.with_membership(
         spares=tuple(spare for spare in roster.spares if spare.place not in new),
         leaving=(*roster.leaving, *with_state),
         retired=(*roster.retired, *(place for place in out if place not in with_state)),
@@ -174,7 +184,7 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
     )
     checkpointing = group.checkpointing.without_last_tries()  # of a copy holder that could not save
     group = replace(group, spec=replace(group.spec, nodes=lineup), unfetched=(), checkpointing=checkpointing)
-    return group.say(now, EventReason.NODES_CHANGED, text)
+    return group.with_event(now, EventReason.NODES_CHANGED, text)
 
 
 def _faults(group: Group, places: list[NodePlace]) -> list[str]:
@@ -192,31 +202,35 @@ def _names(places: list[NodePlace]) -> str:
     return ", ".join(place.label for place in places)
 
 
-def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
+def handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDecision:
     """Handle a failed rank. Its script is not to blame on a sick node, or right after a resize. Then we don't use that size again."""
     size = len(group.spec.nodes)
     if verdict.kind in BY_THE_CODE and (blamed := group.report_of(verdict.rank)) and _seems_sick(group, blamed.place):
         drill = verdict.drill or _find_drill(group, [blamed.place])
-        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=Cause.HARDWARE, advice="this node has a fault", drill=drill)
-    elif started_small(group) and verdict.kind in BY_THE_SCRIPT:
-        return too_few_nodes(group, now, f"its script failed: {verdict.evidence}")
+        verdict = replace(
+            verdict, kind=FailureClass.INFRASTRUCTURE, cause=FailureCause.HARDWARE, advice="this node has a fault", drill=drill
+        )
+    elif has_started_small(group) and verdict.kind in BY_THE_SCRIPT:
+        return end_undersized_group(group, now, f"its script failed: {verdict.evidence}")
     elif group.roster.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
-        group = group.with_roster(failed_sizes=group.roster.failed_sizes | {size})
+        group = group.with_membership(failed_sizes=group.roster.failed_sizes | {size})
         evidence = f"the script cannot continue with a world size of {group.spec.world_size}: {verdict.evidence}"
-        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=Cause.CANNOT_RESIZE, rank=None, evidence=evidence)
-    if verdict.cause == Cause.HARDWARE and (blamed := group.report_of(verdict.rank)) and _stays_broken(group, blamed.place, now):
+        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=FailureCause.CANNOT_RESIZE, rank=None, evidence=evidence)
+    if verdict.cause == FailureCause.HARDWARE and (blamed := group.report_of(verdict.rank)) and _stays_broken(group, blamed.place, now):
         text = f"node {blamed.place.label} keeps failing, so the job needs other nodes: {verdict.evidence}"
-        return lose_for(replace(group, recovery=None), now, verdict, blamed.node_id, Reason.CANNOT_START, text)
-    return fail(group, now, verdict)
+        return lose_with_incident(replace(group, recovery=None), now, verdict, blamed.node_id, Reason.CANNOT_START, text)
+    return handle_failure(group, now, verdict)
 
 
 def _stays_broken(group: Group, place: NodePlace, now: float) -> bool:
     """Return whether restarts have not helped, and no drain has come. A monitor misses some faults, and a check moves no job."""
     newest = [(i.cause, i.blamed_node) for i in group.history.incidents[-1:]]
-    if place.index in group.roster.draining or newest != [(Cause.HARDWARE, place.node_id)]:
+    if place.index in group.roster.draining or newest != [(FailureCause.HARDWARE, place.node_id)]:
         return False
     step = group.progress.best_step if group.progress.reports_steps else group.progress.counted_step or None
-    before = list(takewhile(lambda failure: (failure.cause, failure.step) == (Cause.HARDWARE, step), reversed(group.history.failures)))
+    before = list(
+        takewhile(lambda failure: (failure.cause, failure.step) == (FailureCause.HARDWARE, step), reversed(group.history.failures))
+    )
     return bool(before) and (now - before[-1].at >= MONITOR_S or len(before) + 1 >= TABLE[FailureClass.INFRASTRUCTURE].same)
 
 
@@ -224,26 +238,28 @@ def _seems_sick(group: Group, place: NodePlace) -> bool:
     """Ranks restart on a broken GPU before the node's monitor reports it, and then fail with all kinds of errors."""
     incident = group.recovery.incident if group.recovery else None
     return place.index in group.roster.sick or (
-        incident is not None and (incident.cause, incident.blamed_node) == (Cause.HARDWARE, place.node_id)
+        incident is not None and (incident.cause, incident.blamed_node) == (FailureCause.HARDWARE, place.node_id)
     )
 
 
 # planned moves
 
 
-def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> tuple[Group, tuple[Action, ...]]:
+def begin_move(
+    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+) -> tuple[Group, tuple[CoordinatorAction, ...]]:
     """Ask training ranks to pause for a better lineup, or to vacate. Ranks without snapshots get SIGTERM, so that they can save."""
     if group.generation.move is None:
-        group = refuse_early(group, seen, now) if group.roster.vacates else group
-        lineup = () if group.roster.vacates else _better_lineup(group, seen, now)
-        if lineup is None or busy(seen) or any(r.ended_at for r in ranks):
+        group = refuse_early(group, seen, now) if group.roster.should_vacate else group
+        lineup = () if group.roster.should_vacate else _find_better_nodes(group, seen, now)
+        if lineup is None or has_running_task(seen) or any(r.ended_at for r in ranks):
             return group, ()
-        step = step_ahead(ranks) if _can_pause(ranks) else None
+        step = choose_future_step(ranks) if _can_pause(ranks) else None
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
         why = "a node is being drained" if group.roster.short_since is not None else "more nodes are ready"
         why = why if group.roster.vacate is None or group.roster.refusal else group.roster.vacate.why
-        move = Move(now, step, save=0 < len(lineup) < len(group.spec.nodes))
-        group = group.with_generation(move=move).say(now, EventReason.NODES_CHANGING, f"{why}, so {how}")
+        move = PlannedMove(now, step, save=0 < len(lineup) < len(group.spec.nodes))
+        group = group.with_generation(move=move).with_event(now, EventReason.NODES_CHANGING, f"{why}, so {how}")
     generation = group.generation
     assert generation.move is not None
     if generation.move.step is None:
@@ -256,42 +272,50 @@ def _can_pause(ranks: Iterable[RankReport]) -> bool:
     return all(rank.restored_at and not rank.has_stepped_down for rank in ranks)
 
 
-def _better_lineup(group: Group, seen: Observation, now: float) -> Lineup | None:
+def _find_better_nodes(group: Group, seen: GroupObservation, now: float) -> ActiveNodes | None:
     """Return a lineup that is worth a restart. Growing is not, if ranks may lack the memory for a snapshot."""
     if group.roster.short_since is None and (not group.roster.spares or lacks_snapshot_memory(seen)):
         return None
-    lineup = best_lineup(group, now)
+    lineup = choose_active_nodes(group, now)
     is_trial = group.roster.short_since is None and len(lineup or ()) == len(group.spec.nodes)
     if is_trial and (group.log.doubts or not _can_pause(group.ranks)):  # it would lose work, so it waits for the next failure
         return None
     return None if lineup == group.spec.nodes else lineup
 
 
-def finish_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn | None:
+def finish_move(group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float) -> Transition | None:
     """Stop the ranks once they have paused, or exited after SIGTERM. None: they are still training."""
     move = group.generation.move  # None with paused ranks if the previous coordinator died before it saved its decision
     if move is not None and move.step is None:
         if any(r.ended_at is None for r in ranks) and now < move.at + grace_period(group.spec.timeouts.grace_s, ranks):
-            return Decision(group, (TerminateRanks(group.generation.number),), "GraceRunning", now + REPEAT_S)
+            return GroupDecision(group, (TerminateRanks(group.generation.number),), "GraceRunning", now + REPEAT_S)
     elif not _have_paused(ranks, now):
         return None
-    elif move is not None and move.save and (busy(seen) or common_pin([a.status for a in seen.agents if a.status], len(ranks))[0]):
-        return Decision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
-    if group.roster.vacates or at_rung(group):
-        return group.stop_training(Stage.SAVING, now)
+    elif (
+        move is not None
+        and move.save
+        and (has_running_task(seen) or find_common_pin([a.status for a in seen.agents if a.status], len(ranks))[0])
+    ):
+        return GroupDecision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
+    if group.roster.should_vacate or is_at_rung(group):
+        return group.stop_training(CoordinatorState.SAVING, now)
     group = _blame_sick_nodes(group, move.at if move is not None and move.step is None else now, now)
-    return group.stop_training(Stage.STOPPING, now)
+    return group.stop_training(CoordinatorState.STOPPING, now)
 
 
 def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:
     """Open an incident if the move leaves a sick node. It costs no restart budget, because no rank has failed."""
-    lineup = best_lineup(group, now) or ()
+    lineup = choose_active_nodes(group, now) or ()
     sick = [place for place in group.spec.nodes if place.index in group.roster.sick and place not in lineup]
     if not sick:
         return group
-    verdict = Verdict(FailureClass.INFRASTRUCTURE, Cause.SICK_NODE, None, "; ".join(_faults(group, sick)), "sick_node", stopped_at)
+    verdict = FailureVerdict(
+        FailureClass.INFRASTRUCTURE, FailureCause.SICK_NODE, None, "; ".join(_faults(group, sick)), "sick_node", stopped_at
+    )
     incident = replace(new_incident(group, verdict, sick[0].node_id, stopped_at), action=FollowUp.REPLACE, drill=_find_drill(group, sick))
-    return replace(put(group, incident), recovery=Recovery(incident, stopped_at)).say(now, EventReason.FAILURE, incident.message)
+    return replace(put_incident(group, incident), recovery=RecoveryProgress(incident, stopped_at)).with_event(
+        now, EventReason.FAILURE, incident.message
+    )
 
 
 def _have_paused(ranks: tuple[RankReport, ...], now: float) -> bool:

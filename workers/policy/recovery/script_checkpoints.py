@@ -6,14 +6,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from workers.contract.messages import Failure, FailureClass, RankReport
-from workers.policy.diagnosis.verdict import Verdict
-from workers.policy.model.observation import Observation
+from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.model.observation import GroupObservation
 
 _REJECTED = "own_checkpoint "  # begins the signature of a failure, and a fingerprint follows
 TRIES = 2  # one failure may have any cause
 
 
-def blame_checkpoint(verdict: Verdict, seen: Observation, ranks: Sequence[RankReport], failures: Sequence[Failure]) -> Verdict:
+def blame_checkpoint(
+    verdict: FailureVerdict, seen: GroupObservation, ranks: Sequence[RankReport], failures: Sequence[Failure]
+) -> FailureVerdict:
     """Excuse an error of a script that has made no progress from a checkpoint that may be half-written."""
     doubtful = next((a.status.doubtful_checkpoint for a in seen.agents if a.status and a.status.doubtful_checkpoint), None)
     if doubtful is None or verdict.kind != FailureClass.USER or any(rank.first_step_at or rank.updates for rank in ranks):

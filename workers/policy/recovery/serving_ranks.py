@@ -11,17 +11,17 @@ from dataclasses import replace
 from keepstep.protocol.roles import ROLES
 from keepstep.reasons import EventReason
 from workers.contract.messages import FollowUp, RankReport
-from workers.policy.diagnosis.incidents import new_incident, put, recovered
-from workers.policy.diagnosis.verdict import Verdict, failed
+from workers.policy.diagnosis.incidents import close_incident, new_incident, put_incident
+from workers.policy.diagnosis.verdict import FailureVerdict, has_failed
 from workers.policy.model.actions import RestartRank
-from workers.policy.model.causes import Cause
-from workers.policy.model.group import Group, Stage, Turn
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.group import CoordinatorState, Group, Transition
 from workers.policy.model.group_state import RankRestart
-from workers.policy.recovery.budget import charge
-from workers.policy.recovery.node_replacement import rank_failed
+from workers.policy.recovery.budget import charge_failure
+from workers.policy.recovery.node_replacement import handle_rank_failure
 
 
-def needed(group: Group, ranks: tuple[RankReport, ...]) -> tuple[RankReport, ...]:
+def list_needed_serving_ranks(group: Group, ranks: tuple[RankReport, ...]) -> tuple[RankReport, ...]:
     """Return the serving ranks whose failure would matter, and has not been handled. ``ranks``: those that train."""
     done = bool(ranks) and all(r.exit_code == 0 for r in ranks)
     handled = {restart.order for restart in group.generation.rank_restarts}
@@ -29,32 +29,32 @@ def needed(group: Group, ranks: tuple[RankReport, ...]) -> tuple[RankReport, ...
     return tuple(r for r in current if not (done and (r.exit_code == 0 or _restarts_alone(r))))
 
 
-def restart_after(group: Group, ranks: tuple[RankReport, ...], now: float, verdict: Verdict) -> Turn:
+def restart_after_failure(group: Group, ranks: tuple[RankReport, ...], now: float, verdict: FailureVerdict) -> Transition:
     """Restart the blamed rank alone if that is enough, else all ranks."""
-    serving = needed(group, ranks)
+    serving = list_needed_serving_ranks(group, ranks)
     blamed = next((r for r in serving if r.rank == verdict.rank and _restarts_alone(r)), None)
-    others_failed = any(failed(r) and not _restarts_alone(r) for r in (*ranks, *serving))
-    connecting = not group.generation.training or (group.progress.reports_steps and not group.stepping)
+    others_failed = any(has_failed(r) and not _restarts_alone(r) for r in (*ranks, *serving))
+    connecting = not group.generation.training or (group.progress.reports_steps and not group.is_stepping)
     # Leaving a sick node takes a new generation.
-    if blamed is None or others_failed or connecting or verdict.cause == Cause.HARDWARE or blamed.node_index in group.roster.sick:
-        return rank_failed(group, now, verdict)
-    charged, stop_reason = charge(group, now, verdict)
+    if blamed is None or others_failed or connecting or verdict.cause == FailureCause.HARDWARE or blamed.node_index in group.roster.sick:
+        return handle_rank_failure(group, now, verdict)
+    charged, stop_reason = charge_failure(group, now, verdict)
     if stop_reason is not None:
-        return rank_failed(group, now, verdict)
+        return handle_rank_failure(group, now, verdict)
     number = group.history.ranks_restarted + 1
     incident = replace(new_incident(group, verdict, blamed.node_id, now), number=number, action=FollowUp.RESTART_RANK, lost_steps=0)
     restart = RankRestart(_order(blamed), incident, now, charged.history.not_before or now)
     restarts = (*group.generation.rank_restarts, restart)
     group = charged.with_generation(rank_restarts=restarts, stacks_asked_at=None)
     group = group.with_history(ranks_restarted=number)
-    return put(group, incident).say(now, EventReason.FAILURE, incident.message, blamed.rank)
+    return put_incident(group, incident).with_event(now, EventReason.FAILURE, incident.message, blamed.rank)
 
 
-def tend_restarts(group: Group, now: float) -> tuple[Group, tuple[RestartRank, ...]]:
+def advance_rank_restarts(group: Group, now: float) -> tuple[Group, tuple[RestartRank, ...]]:
     """Order each restart until the new process runs. Close its incident at the next step."""
     if not group.generation.rank_restarts:
         return group, ()
-    if group.stage not in (Stage.TRAINING, Stage.FINISHING):  # the next generation that trains closes the incidents
+    if group.stage not in (CoordinatorState.TRAINING, CoordinatorState.FINISHING):  # the next generation that trains closes the incidents
         return group.with_generation(rank_restarts=()), ()
     orders = []
     for restart in group.generation.rank_restarts:
@@ -68,7 +68,7 @@ def tend_restarts(group: Group, now: float) -> tuple[Group, tuple[RestartRank, .
 
 def _continued_at(group: Group, new: RankReport | None, now: float) -> float | None:
     """Return when training was seen to continue beside the ``new`` process, or to finish without it."""
-    if group.stage is Stage.FINISHING:
+    if group.stage is CoordinatorState.FINISHING:
         return now
     if new is None or new.started_at is None:
         return None
@@ -79,11 +79,11 @@ def _continued_at(group: Group, new: RankReport | None, now: float) -> float | N
 
 
 def _close(group: Group, restart: RankRestart, at: float, now: float) -> Group:
-    incident = recovered(restart.incident, at)
+    incident = close_incident(restart.incident, at)
     others = tuple(other for other in group.generation.rank_restarts if other is not restart)
-    group = put(group, incident).with_generation(rank_restarts=others)
+    group = put_incident(group, incident).with_generation(rank_restarts=others)
     text = f"{incident.cause}: recovered in {incident.recovery_seconds:.3f} s; the other ranks kept running"
-    return group.say(now, EventReason.RECOVERED, text, incident.blamed_rank)
+    return group.with_event(now, EventReason.RECOVERED, text, incident.blamed_rank)
 
 
 def _restarts_alone(rank: RankReport) -> bool:

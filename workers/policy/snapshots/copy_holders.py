@@ -15,21 +15,21 @@ from keepstep.reasons import EventReason
 from workers.contract.agent_messages import CopyStatus
 from workers.contract.messages import NodePlace, RankReport
 from workers.policy.model.actions import SendCopies
-from workers.policy.model.group import Group, Stage
-from workers.policy.model.observation import AgentSeen, Observation, all_stopped, gone_agents
-from workers.policy.snapshots.restore_plan import without_storage
+from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.observation import AgentObservation, GroupObservation, are_all_ranks_stopped, list_lost_agents
+from workers.policy.snapshots.restore_plan import find_state_in_memory
 
 TRAINED_S = 20.0  # shorter jobs need no copy
 SILENT_S, START_S = 10.0, 60.0  # without an answer, before a holder has failed; the latter for its first one
 SHUN_S, LONGEST_SHUN_S = 30.0, 3600.0  # before a node that has failed holds the copy again; it doubles
 CALM_S = 2 * LONGEST_SHUN_S  # without a failure, before the doubling starts over
 MIB = 1 << 20
-_ENDS = (Stage.CLOSING, Stage.ENDED)
-_SAVES = (Stage.SAVING, Stage.FINISHING)
-_CHOOSES_STATE = (Stage.STOPPING, Stage.WARMING, Stage.LOCATING, *_SAVES)
+_ENDS = (CoordinatorState.CLOSING, CoordinatorState.ENDED)
+_SAVES = (CoordinatorState.SAVING, CoordinatorState.FINISHING)
+_CHOOSES_STATE = (CoordinatorState.STOPPING, CoordinatorState.WARMING, CoordinatorState.LOCATING, *_SAVES)
 
 
-def keep_copy(group: Group, seen: Observation, now: float) -> Group:
+def update_copy_holder(group: Group, seen: GroupObservation, now: float) -> Group:
     """Follow the grant and the holder's health, and let the holder hand over its copy when the job needs it."""
     group = _follow_grant(group, seen, now)
     holder = group.roster.copy.holder
@@ -42,14 +42,14 @@ def keep_copy(group: Group, seen: Observation, now: float) -> Group:
     if group.roster.needs_copy:
         return group
     if _is_needed(group, seen, agent, now):
-        return replace(group.with_roster(leaving=(*group.roster.leaving, holder)), unfetched=()).with_copy(is_usable=False)
+        return replace(group.with_membership(leaving=(*group.roster.leaving, holder)), unfetched=()).with_copy(is_usable=False)
     is_dismissed = group.roster.copy.must_go and _has_stopped_sending(seen)
-    if is_dismissed or group.roster.lost or group.roster.untried:
+    if is_dismissed or group.roster.lost or group.roster.is_untried:
         return _retire(group, now)
     return _measure(group, seen, now)
 
 
-def direct_copies(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[SendCopies, ...]]:
+def direct_copies(group: Group, seen: GroupObservation, now: float) -> tuple[Group, tuple[SendCopies, ...]]:
     """After a decision, retire a holder whose copy must never be used, and tell the training node where to send."""
     holder, target = group.roster.copy.holder, None
     if holder in group.roster.retired:
@@ -71,35 +71,35 @@ def correct_safe_steps(group: Group, ranks: tuple[RankReport, ...]) -> tuple[Ran
     return tuple(replace(rank, safe=replace(rank.safe, on_peers=0)) if rank.safe else rank for rank in ranks)
 
 
-def _find_agent(holder: NodePlace, seen: Observation) -> AgentSeen:
-    return next((agent for agent in seen.others if agent.index == holder.index), AgentSeen(holder.index, None))
+def _find_agent(holder: NodePlace, seen: GroupObservation) -> AgentObservation:
+    return next((agent for agent in seen.others if agent.index == holder.index), AgentObservation(holder.index, None))
 
 
-def _copy_of(agent: AgentSeen) -> CopyStatus:
+def _copy_of(agent: AgentObservation) -> CopyStatus:
     return agent.status.copy if agent.status else CopyStatus()
 
 
-def _responds(agent: AgentSeen) -> bool:
+def _responds(agent: AgentObservation) -> bool:
     return agent.status is not None and agent.missing_since is None and not (agent.died or agent.node_lost)
 
 
-def _has_stopped_sending(seen: Observation) -> bool:
+def _has_stopped_sending(seen: GroupObservation) -> bool:
     """That answer shows that the training node has outlived the dismissal, so the copy is not the last good state."""
     return all(_responds(agent) and _copy_of(agent).to is None for agent in seen.agents)
 
 
-def _follow_grant(group: Group, seen: Observation, now: float) -> Group:
+def _follow_grant(group: Group, seen: GroupObservation, now: float) -> Group:
     copy = group.roster.copy
     granted = seen.grant.copy_holder if seen.grant else copy.granted
     if granted is not None and granted.index >= group.roster.next_index:
-        group = group.with_roster(next_index=granted.index + 1)
+        group = group.with_membership(next_index=granted.index + 1)
     return group.with_copy(granted=granted, failed={node: until for node, until in copy.failed.items() if until > now})
 
 
-def _measure(group: Group, seen: Observation, now: float) -> Group:
+def _measure(group: Group, seen: GroupObservation, now: float) -> Group:
     """Note how much memory a holder needs. It never shrinks, so that a restart does not end the copy."""
     is_young = group.started_at is None or now - group.started_at < TRAINED_S
-    is_changing = bool(group.roster.lost) or group.roster.untried or group.stage in _ENDS
+    is_changing = bool(group.roster.lost) or group.roster.is_untried or group.stage in _ENDS
     if len(group.spec.nodes) > 1 or group.spec.trial or is_young or is_changing or _is_barred(group, group.progress.best_step or 0):
         return group.with_copy(bytes=0)
     size = max((_copy_of(agent).bytes for agent in seen.agents), default=0)
@@ -114,7 +114,7 @@ def _appoint(group: Group) -> Group:
     return group.with_copy(holder=copy.granted, indexes=unreleased | {copy.granted.index})
 
 
-def _judge_holder(group: Group, seen: Observation, holder: NodePlace, agent: AgentSeen, now: float) -> Group:
+def _judge_holder(group: Group, seen: GroupObservation, holder: NodePlace, agent: AgentObservation, now: float) -> Group:
     copy, status = group.roster.copy, agent.status
     is_urgent = _copy_of(agent).problem is not None or holder.node_id in seen.shutdowns
     is_silent = now - (agent.missing_since or now) > (SILENT_S if status else START_S)
@@ -125,14 +125,16 @@ def _judge_holder(group: Group, seen: Observation, holder: NodePlace, agent: Age
         until = now + min(LONGEST_SHUN_S, SHUN_S * 2 ** min(failures, 10))
         group = group.with_copy(failed=copy.failed | {holder.node_id: until}, failures=failures + 1, failed_at=now)
         if problem is not None:
-            group = group.say(now, EventReason.NODES_CHANGING, f"node {holder.label} cannot keep a copy of the job's state: {problem}")
+            group = group.with_event(
+                now, EventReason.NODES_CHANGING, f"node {holder.label} cannot keep a copy of the job's state: {problem}"
+            )
     must_go = copy.must_go or has_failed or copy.granted != holder
     has_step = _copy_of(agent).step > 0 if status else copy.has_step
     is_usable = has_step and _responds(agent) and not (must_go or group.roster.needs_copy)
     return group.with_copy(must_go=must_go, is_urgent=is_urgent, has_step=has_step, is_usable=is_usable)
 
 
-def _find_problem(seen: Observation, holder: AgentSeen) -> str | None:
+def _find_problem(seen: GroupObservation, holder: AgentObservation) -> str | None:
     """Return why the holder may not run the job, or why the training node has given up on it."""
     if holder.status is None:
         return None
@@ -140,7 +142,7 @@ def _find_problem(seen: Observation, holder: AgentSeen) -> str | None:
     return holder.status.problem or next((sender.problem for sender in senders), None)
 
 
-def _is_needed(group: Group, seen: Observation, agent: AgentSeen, now: float) -> bool:
+def _is_needed(group: Group, seen: GroupObservation, agent: AgentObservation, now: float) -> bool:
     """Return whether the copy may be newer than all that the lineup and storage can offer."""
     if agent.node_lost or not group.roster.copy.has_step or group.stage in _ENDS:
         return False
@@ -150,17 +152,17 @@ def _is_needed(group: Group, seen: Observation, agent: AgentSeen, now: float) ->
         return False
     stored = group.checkpoint_step or 0
     if not _responds(agent):
-        return all_stopped(seen) and stored < (group.progress.best_step or 0) and _find_own_step(group, seen) < max(stored, 1)
-    if gone_agents(seen, now):
-        return group.stage in _SAVES or group.roster.untried
-    if group.roster.untried or not all_stopped(seen):
-        return group.roster.untried
+        return are_all_ranks_stopped(seen) and stored < (group.progress.best_step or 0) and _find_own_step(group, seen) < max(stored, 1)
+    if list_lost_agents(seen, now):
+        return group.stage in _SAVES or group.roster.is_untried
+    if group.roster.is_untried or not are_all_ranks_stopped(seen):
+        return group.roster.is_untried
     return _copy_of(agent).step > max(_find_own_step(group, seen), stored)
 
 
-def _find_own_step(group: Group, seen: Observation) -> int:
+def _find_own_step(group: Group, seen: GroupObservation) -> int:
     """Return the newest step in the memory of the job's own nodes; 0 if there is none."""
-    newest = without_storage(group, seen)
+    newest = find_state_in_memory(group, seen)
     return newest.step if newest else 0
 
 
@@ -169,23 +171,23 @@ def _is_barred(group: Group, step: int) -> bool:
 
 
 def _is_discarded(group: Group, step: int) -> bool:
-    goes_back = group.stage is Stage.LAUNCHING and group.restore is not None and group.restore.reached_step < step
+    goes_back = group.stage is CoordinatorState.LAUNCHING and group.restore is not None and group.restore.reached_step < step
     return goes_back or _is_barred(group, step or group.progress.best_step or 0)
 
 
 def _retire(group: Group, now: float) -> Group:
     assert group.roster.copy.holder is not None
-    return _forget(group.with_roster(retired=(*group.roster.retired, group.roster.copy.holder)), now)
+    return _forget(group.with_membership(retired=(*group.roster.retired, group.roster.copy.holder)), now)
 
 
 def _forget(group: Group, now: float) -> Group:
     """Drop a retired holder. Say so if the job has lost its last good state with it."""
     copy = group.roster.copy
     assert copy.holder is not None
-    is_unrestored = bool(group.roster.lost) or (group.roster.untried and group.stage in _CHOOSES_STATE and not group.roster.leaving)
+    is_unrestored = bool(group.roster.lost) or (group.roster.is_untried and group.stage in _CHOOSES_STATE and not group.roster.leaving)
     if copy.has_step and is_unrestored and group.may_hold_state and group.stage not in _ENDS:
         stored = group.checkpoint_step or group.spec.committed_step
         instead = f"the checkpoint of step {stored}" if stored else "its start, because it has no checkpoint yet"
         text = f"the job has lost both its node and the copy of its state on node {copy.holder.label}, so it goes back to {instead}"
-        group = group.say(now, EventReason.STATE_UNUSABLE, text)
+        group = group.with_event(now, EventReason.STATE_UNUSABLE, text)
     return group.with_copy(holder=None, must_go=False, is_urgent=False, has_step=False, is_usable=False)

@@ -1,31 +1,32 @@
 """PURE: decides which of the snapshots that nodes inherit from lost attempts belong to the job's newest history.
 
-A step number does not identify a state: after a rollback, the job trains the same steps again. So each node reports its ``Lineage``.
-The newest one wins. A node that missed only that restart keeps the steps up to the restored one. Any other node keeps nothing.
+A step number does not identify a state: after a rollback, the job trains the same steps again. So each node reports its
+``SnapshotLineage``. The newest one wins. A node that missed only that restart keeps the steps up to the restored one. Any other node keeps
+nothing.
 """
 
 from __future__ import annotations
 
-from workers.contract.agent_messages import GenerationId, Lineage
+from workers.contract.agent_messages import GenerationId, SnapshotLineage
 from workers.policy.model.actions import DropSnapshots
 from workers.policy.model.group import Group
-from workers.policy.model.observation import Observation
+from workers.policy.model.observation import GroupObservation
 
 
-def lineages(seen: Observation) -> list[Lineage]:
+def list_lineages(seen: GroupObservation) -> list[SnapshotLineage]:
     return [agent.status.lineage for agent in seen.agents if agent.status and agent.status.lineage]
 
 
-def has_inherited(group: Group, seen: Observation) -> bool:
+def has_inherited(group: Group, seen: GroupObservation) -> bool:
     """Return whether a node's snapshots are from an earlier attempt. Storage may then have a newer state, or the job's outcome."""
-    return any(lineage.generation[0] < group.spec.attempt for lineage in lineages(seen))
+    return any(lineage.generation[0] < group.spec.attempt for lineage in list_lineages(seen))
 
 
-def drop_stale(group: Group, seen: Observation) -> tuple[DropSnapshots, ...]:
+def drop_stale_snapshots(group: Group, seen: GroupObservation) -> tuple[DropSnapshots, ...]:
     """Return the orders that must be done before the nodes' memory counts."""
     if not has_inherited(group, seen):
         return ()
-    found = lineages(seen)
+    found = list_lineages(seen)
     newest = max(found, key=lambda lineage: lineage.generation)
     generations = sorted({lineage.generation for lineage in found})
     if newest.generation[0] < group.spec.attempt and newest.generation < _oldest_valid(group, seen):
@@ -34,7 +35,7 @@ def drop_stale(group: Group, seen: Observation) -> tuple[DropSnapshots, ...]:
     return tuple(DropSnapshots(stale, newest if stale in parents else None) for stale in generations[:-1])
 
 
-def _oldest_valid(group: Group, seen: Observation) -> GenerationId:
+def _oldest_valid(group: Group, seen: GroupObservation) -> GenerationId:
     """Return the first generation that no other has followed and no rollback has ended, as far as the server and storage know."""
     own = [found for found in seen.catalog or () if f"/{group.spec.job_id}/" in found.url]  # not those that the job started from
     stored = [(found.attempt, found.generation + 1 if found.abandoned else found.generation) for found in own]

@@ -14,59 +14,67 @@ from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from itertools import cycle, groupby
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
-from workers.contract.agent_messages import CheckpointFound, Fetch, Holder, OwnSource, Rebuild, Repair, RestoreOrder
+from workers.contract.agent_messages import (
+    CatalogEntry,
+    FetchPlan,
+    LocalStateSource,
+    RebuildPlan,
+    RestoreOrder,
+    ShareRepair,
+    SnapshotHolder,
+)
 from workers.policy.model.group import Group
-from workers.policy.model.observation import Observation, holders, writers
+from workers.policy.model.observation import GroupObservation, list_checkpoint_writers, list_state_holders
 
-Cover = tuple[InboxAddress, tuple[int | None, ...]]  # a node, and the ranks that one of its parity files covers, by stripe
+ParityCoverage = tuple[PeerAddress, tuple[int | None, ...]]  # a node, and the ranks that one of its parity files covers, by stripe
 
 
 SOURCES = 4  # nodes to try for one part
 NAMED_RANGES = 8  # of ranks, in a message
 
 
-def without_storage(group: Group, seen: Observation, unusable: tuple[int, ...] = ()) -> RestoreOrder | None:
+def find_state_in_memory(group: Group, seen: GroupObservation, unusable: tuple[int, ...] = ()) -> RestoreOrder | None:
     """Return the newest state that the nodes' memory can restore, apart from the steps ``unusable``."""
-    found, ours = {key: parts for key, parts in _parts(group, seen).items() if key[0] not in unusable}, group.spec.world_size
+    found, ours = {key: parts for key, parts in _locate_parts(group, seen).items() if key[0] not in unusable}, group.spec.world_size
     for step, world_size in sorted(found, key=lambda key: (key[0], key[1] == ours), reverse=True):
         parts = found[step, world_size]
         if len(parts.whole) == ours and not (parts.unverified and step in group.unfetched):
             return RestoreOrder(Source.MEMORY, step, pending=parts.unverified)
-        if step not in group.unfetched and not _gone(group, parts, world_size):
+        if step not in group.unfetched and not _find_missing_ranks(group, parts, world_size):
             return RestoreOrder(Source.PEER, step, world_size=None if world_size == ours else world_size, pending=True)
     return None
 
 
-def older_states(group: Group, seen: Observation, newest: RestoreOrder) -> dict[int, RestoreOrder]:
+def find_older_states(group: Group, seen: GroupObservation, newest: RestoreOrder) -> dict[int, RestoreOrder]:
     """Return the older states that fit into the ranks' slots beside ``newest``, by step.
 
     Each rank must have both in its slots, or nothing at all. Otherwise fetching one could overwrite the other."""
-    found, ours = _parts(group, seen), group.spec.world_size
+    found, ours = _locate_parts(group, seen), group.spec.world_size
     occupied = {held.rank for agent in seen.agents if agent.status for held in agent.status.holdings}
     if group.unfetched or found[newest.step, ours].whole != occupied:
         return {}
     return {
         step: replace(newest, step=step, pending=newest.pending or parts.unverified)
         for (step, world_size), parts in found.items()
-        if world_size == ours and step < newest.step and parts.whole == occupied and not _gone(group, parts, ours)
+        if world_size == ours and step < newest.step and parts.whole == occupied and not _find_missing_ranks(group, parts, ours)
     }
 
 
-def is_in_all_slots(group: Group, seen: Observation, step: int) -> bool:
-    return len(_parts(group, seen)[step, group.spec.world_size].whole) == group.spec.world_size
+def is_in_all_slots(group: Group, seen: GroupObservation, step: int) -> bool:
+    return len(_locate_parts(group, seen)[step, group.spec.world_size].whole) == group.spec.world_size
 
 
-def plan_fetches(group: Group, seen: Observation) -> dict[int, tuple[Fetch, ...]]:
+def plan_fetches(group: Group, seen: GroupObservation) -> dict[int, tuple[FetchPlan, ...]]:
     """Return the snapshots that each node needs, with their sources. Leaves out the nodes that are done."""
     restore, spec = group.restore, group.spec
     if restore is None or not restore.pending:
         return {}
     nodes = [a.index for a in seen.agents if a.status and a.status.fetch and not a.status.fetch.done]
     world_size, per_node, lineup = restore.world_size or spec.world_size, spec.resources.processes_per_node, spec.lineup
-    found = _parts(group, seen)
+    found = _locate_parts(group, seen)
     fetch = _sources(group, seen, found[restore.step, world_size], world_size)
     if restore.world_size is not None:
         every, shares = [fetch(rank) for rank in range(world_size)], _shares(group, seen, restore.step, world_size)
@@ -79,33 +87,35 @@ def plan_fetches(group: Group, seen: Observation) -> dict[int, tuple[Fetch, ...]
     return {node: (*(replace(newest(each.rank), is_newest=True) for each in older), *older) for node, older in plan.items()}
 
 
-def plan_repairs(group: Group, seen: Observation, step: int) -> tuple[Repair, ...]:
+def plan_repairs(group: Group, seen: GroupObservation, step: int) -> tuple[ShareRepair, ...]:
     """Return who fetches what before a checkpoint of ``step`` can be written. The nodes in ``seen`` stand in for the others, in turn."""
-    spec, present = group.spec, dict.fromkeys(agent.index for agent in writers(group, seen))
-    parts = _parts(group, seen)[step, spec.world_size]
+    spec, present = group.spec, dict.fromkeys(agent.index for agent in list_checkpoint_writers(group, seen))
+    parts = _locate_parts(group, seen)[step, spec.world_size]
     lacking = {node: ranks for node in spec.lineup if (ranks := [rank for rank in spec.ranks_on(node) if rank not in parts.whole])}
     fetch, stand_ins = _sources(group, seen, parts, spec.world_size), cycle(present)
-    return tuple(Repair(node, node if node in present else next(stand_ins), tuple(map(fetch, ranks))) for node, ranks in lacking.items())
+    return tuple(
+        ShareRepair(node, node if node in present else next(stand_ins), tuple(map(fetch, ranks))) for node, ranks in lacking.items()
+    )
 
 
-def _sources(group: Group, seen: Observation, parts: _Parts, world_size: int) -> Callable[[int], Fetch]:
+def _sources(group: Group, seen: GroupObservation, parts: _PartLocations, world_size: int) -> Callable[[int], FetchPlan]:
     """Return a function that lists the sources of a rank's snapshot."""
     per_node, lineup = group.spec.resources.processes_per_node, group.spec.lineup
-    ports = {a.index: a.status.inbox for a in holders(group, seen) if a.status}
-    replicas = {local: _Replicas(by_node, ports) for local, by_node in parts.shared.items()}
-    rebuilt = rebuilds(parts.parity, parts.places, set(range(world_size)))  # any part may turn out to be damaged
+    ports = {a.index: a.status.inbox for a in list_state_holders(group, seen) if a.status}
+    replicas = {local: _ReplicaHolders(by_node, ports) for local, by_node in parts.shared.items()}
+    rebuilt = plan_rebuilds(parts.parity, parts.places, set(range(world_size)))  # any part may turn out to be damaged
 
-    def fetch(rank: int) -> Fetch:
+    def fetch(rank: int) -> FetchPlan:
         position, local = divmod(rank, per_node)
         shared = replicas[local].nearest(lineup[position % len(lineup)]) if local in replicas else ()
         if rank in parts.repairable:  # its own slot cannot repair itself
             shared = tuple(holder for holder in shared if (holder.node, holder.rank) != (lineup[position], rank))
-        return Fetch(rank, (*parts.own.get(rank, ()), *([rebuilt[rank]] if rank in rebuilt else ())), shared)
+        return FetchPlan(rank, (*parts.own.get(rank, ()), *([rebuilt[rank]] if rank in rebuilt else ())), shared)
 
     return fetch
 
 
-def _shares(group: Group, seen: Observation, step: int, world_size: int) -> dict[int, dict[int, bool]]:
+def _shares(group: Group, seen: GroupObservation, step: int, world_size: int) -> dict[int, dict[int, bool]]:
     """Return the old ranks that each node keeps in a resize, and for each whether it keeps the shared part too.
 
     A node keeps what it has. The other ranks are dealt out. It gets the shared parts that it lacks with the old ranks nearest its own."""
@@ -121,22 +131,22 @@ def _shares(group: Group, seen: Observation, step: int, world_size: int) -> dict
     return shares
 
 
-def report_gone(group: Group, seen: Observation, now: float, restore: RestoreOrder) -> Group:
+def report_lost_state(group: Group, seen: GroupObservation, now: float, restore: RestoreOrder) -> Group:
     """Record an event if ``restore`` loses more than a step because the state of some ranks is in no node's memory."""
     if restore.source not in (Source.STORAGE, Source.NONE):
         return group
-    found = _parts(group, seen)
-    gone = {step: _gone(group, parts, world_size) for (step, world_size), parts in found.items() if step > restore.step + 1}
+    found = _locate_parts(group, seen)
+    gone = {step: _find_missing_ranks(group, parts, world_size) for (step, world_size), parts in found.items() if step > restore.step + 1}
     step = min(gone, key=lambda step: (len(gone[step]), -step), default=None)
     if step is None or not gone[step]:  # if a fetch has failed, its event says why
         return group
     ranks = sorted(set(gone[step]).difference(*(parts.whole for parts in found.values()))) or gone[step]  # the others only lag behind
     instead = f"the checkpoint of step {restore.step}" if restore.source is Source.STORAGE else "its start"
     why = "That state was lost or damaged together with its parity or its copy on other nodes, or it was not protected yet"
-    if any(share_parity(parts.parity, set(ranks)) for parts in found.values()):
+    if any(have_common_parity(parts.parity, set(ranks)) for parts in found.values()):
         why = "Two nodes of one parity group were lost or damaged at once, and parity makes up for only one"
     text = f"no node has the state of {_name_ranks(ranks)} at step {step}, so the job goes back to {instead}. {why}"
-    return group.say(now, EventReason.STATE_UNUSABLE, text)
+    return group.with_event(now, EventReason.STATE_UNUSABLE, text)
 
 
 def _name_ranks(ranks: list[int]) -> str:
@@ -146,21 +156,21 @@ def _name_ranks(ranks: list[int]) -> str:
 
 
 @dataclass
-class _Parts:
+class _PartLocations:
     """Which nodes and ranks hold the parts of one step."""
 
     whole: set[int] = field(default_factory=set)  # ranks with a complete snapshot
     unverified: bool = False  # some of these
     repairable: set[int] = field(default_factory=set)  # ranks that have their own part
-    own: dict[int, list[OwnSource]] = field(default_factory=lambda: defaultdict(list))  # by rank: other sources of its own part
+    own: dict[int, list[LocalStateSource]] = field(default_factory=lambda: defaultdict(list))  # by rank: other sources of its own part
     shared: dict[int, dict[int, int]] = field(default_factory=lambda: defaultdict(dict))  # local rank -> node -> rank of its snapshot
-    places: dict[int, InboxAddress] = field(default_factory=dict)  # by rank: one node with its own part
-    parity: list[Cover] = field(default_factory=list)
+    places: dict[int, PeerAddress] = field(default_factory=dict)  # by rank: one node with its own part
+    parity: list[ParityCoverage] = field(default_factory=list)
 
 
-def _parts(group: Group, seen: Observation) -> dict[tuple[int, int], _Parts]:
+def _locate_parts(group: Group, seen: GroupObservation) -> dict[tuple[int, int], _PartLocations]:
     """Return the parts by (step, world size)."""
-    found: dict[tuple[int, int], _Parts] = defaultdict(_Parts)
+    found: dict[tuple[int, int], _PartLocations] = defaultdict(_PartLocations)
     if group.is_rolling_back:
         return found
     per_node, ours = group.spec.resources.processes_per_node, group.spec.world_size
@@ -178,61 +188,61 @@ def _parts(group: Group, seen: Observation) -> dict[tuple[int, int], _Parts]:
                 parts.places[held.rank] = agent.status.inbox
             if held.shared_valid:
                 parts.shared[held.rank % per_node][agent.index] = held.rank
-    for status in (agent.status for agent in holders(group, seen) if agent.status):
+    for status in (agent.status for agent in list_state_holders(group, seen) if agent.status):
         for copy in status.copies:
             parts = found[copy.step, copy.world_size]
-            parts.own[copy.rank].append(Holder(status.index, copy.rank, status.inbox))
+            parts.own[copy.rank].append(SnapshotHolder(status.index, copy.rank, status.inbox))
             if copy.whole:
                 parts.shared[copy.rank % per_node].setdefault(status.index, copy.rank)
             parts.places.setdefault(copy.rank, status.inbox)
         for parity in status.parity:
             found[parity.step, parity.world_size].parity += [(status.inbox, ranks) for ranks in parity.covers]
-    return defaultdict(_Parts, {key: parts for key, parts in found.items() if not group.replicas.bars(key[0])})
+    return defaultdict(_PartLocations, {key: parts for key, parts in found.items() if not group.replicas.bars(key[0])})
 
 
-def _gone(group: Group, parts: _Parts, world_size: int) -> list[int]:
+def _find_missing_ranks(group: Group, parts: _PartLocations, world_size: int) -> list[int]:
     """Return the ranks of which a part is missing on all nodes. Ranks with roles share no state."""
     per_node, roles = group.spec.resources.processes_per_node, group.spec.roles
     lacking = [rank for rank in range(world_size) if rank not in parts.whole]
     lost = {rank for rank in lacking if rank not in parts.repairable and rank not in parts.own}
-    lost.difference_update(rebuilds(parts.parity, parts.places, lost))
+    lost.difference_update(plan_rebuilds(parts.parity, parts.places, lost))
     return [rank for rank in lacking if rank in lost or not (roles or rank % per_node in parts.shared)]
 
 
-class _Replicas:
+class _ReplicaHolders:
     """The nodes that have one part of the shared arrays."""
 
-    def __init__(self, ranks: dict[int, int], ports: dict[int, InboxAddress]) -> None:
+    def __init__(self, ranks: dict[int, int], ports: dict[int, PeerAddress]) -> None:
         self._nodes = sorted(ranks)
-        self._ring = tuple(Holder(node, ranks[node], ports[node]) for node in self._nodes) * 2
+        self._ring = tuple(SnapshotHolder(node, ranks[node], ports[node]) for node in self._nodes) * 2
 
-    def nearest(self, home: int) -> tuple[Holder, ...]:
+    def nearest(self, home: int) -> tuple[SnapshotHolder, ...]:
         """Return the first ones from node ``home`` on, which spreads the load."""
         first = bisect_left(self._nodes, home)
         return self._ring[first : first + min(SOURCES, len(self._nodes))]
 
 
-def skip_damaged(group: Group, now: float, damaged: CheckpointFound) -> Group:
+def skip_damaged(group: Group, now: float, damaged: CatalogEntry) -> Group:
     """Ignore a damaged checkpoint from now on."""
-    group = group.say(
+    group = group.with_event(
         now, EventReason.STATE_UNUSABLE, f"the checkpoint of step {damaged.step} at {damaged.url} cannot be used: {damaged.problem}"
     )
     return group.checked(now, damaged.url, str(damaged.problem)).with_stored(excluded=(*group.stored.excluded, damaged))
 
 
-def newest_generation(group: Group, seen: Observation) -> int:
+def newest_generation(group: Group, seen: GroupObservation) -> int:
     """Return the newest generation known anywhere. Storage and snapshots remember it if the coordinator and all agents restarted."""
     held = [h.generation for a in seen.agents if a.status for h in a.status.holdings]
     return max([group.generation.number, seen.past_generation, *held])
 
 
-def rebuilds(covers: Iterable[Cover], places: Mapping[int, InboxAddress], wanted: Set[int]) -> dict[int, Rebuild]:
+def plan_rebuilds(covers: Iterable[ParityCoverage], places: Mapping[int, PeerAddress], wanted: Set[int]) -> dict[int, RebuildPlan]:
     """Return how parity can rebuild the ``wanted`` ranks. Leave out those that it cannot.
 
     ``places``: a node with each rank's own part. Each stripe of the rank needs a node with
     parity that covers it, and the own parts of all other ranks that this parity covers. We go by
     what the files say, because the groups that wrote them may be gone."""
-    usable: dict[tuple[int, int], dict[int, Cover]] = defaultdict(dict)  # (rank, number of stripes) -> stripe -> its parity
+    usable: dict[tuple[int, int], dict[int, ParityCoverage]] = defaultdict(dict)  # (rank, number of stripes) -> stripe -> its parity
     for node, ranks in covers:
         for stripe, rank in enumerate(ranks):
             if rank is not None and rank in wanted and all(other in places for other in ranks if other not in (rank, None)):
@@ -241,10 +251,10 @@ def rebuilds(covers: Iterable[Cover], places: Mapping[int, InboxAddress], wanted
     for (rank, count), by_stripe in usable.items():
         if len(by_stripe) == count:
             others = {other: places[other] for _, ranks in by_stripe.values() for other in ranks if other is not None and other != rank}
-            found[rank] = Rebuild(tuple(by_stripe[stripe][0] for stripe in range(count)), tuple(sorted(others.items())))
+            found[rank] = RebuildPlan(tuple(by_stripe[stripe][0] for stripe in range(count)), tuple(sorted(others.items())))
     return found
 
 
-def share_parity(covers: Iterable[Cover], ranks: Set[int]) -> bool:
+def have_common_parity(covers: Iterable[ParityCoverage], ranks: Set[int]) -> bool:
     """Return whether two of ``ranks`` were on different nodes of one group."""
     return any(len(ranks & set(covered)) > 1 for _, covered in covers)

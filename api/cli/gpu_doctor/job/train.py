@@ -21,18 +21,18 @@ BYTES_PER_WEIGHT = 12  # with AdamW's two averages
 WARM_UP = 4  # the first snapshots also allocate their memory
 
 
-def report(**values: object) -> None:
+def report_values(**values: object) -> None:
     print(f"doctor={json.dumps(values)}")
 
 
-def weights(model: nn.Module) -> str:
+def hash_weights(model: nn.Module) -> str:
     digest = xxhash.xxh3_64()
     for weight in model.parameters():
         digest.update(weight.detach().cpu().numpy())
     return digest.hexdigest()
 
 
-def inject(fault: str, device: torch.device) -> None:
+def inject_fault(fault: str, device: torch.device) -> None:
     if fault == "assert":
         # The index lies on the GPU, so only the kernel can check it. The error surfaces later, as it does in real scripts.
         torch.zeros(4, device=device)[torch.tensor([4], device=device)]
@@ -43,7 +43,7 @@ def inject(fault: str, device: torch.device) -> None:
 def main(state_bytes: int, variable: str, fault: str) -> None:
     torch.use_deterministic_algorithms(True)
     run = keepstep.start()
-    report(gpu=None if run.device.type == "cpu" else os.environ[variable].split(",")[run.device.index])
+    report_values(gpu=None if run.device.type == "cpu" else os.environ[variable].split(",")[run.device.index])
     torch.manual_seed(run.rank)
     width = math.isqrt(state_bytes // BYTES_PER_WEIGHT // LAYERS)
     layers = [nn.Sequential(nn.Linear(width, width, bias=False, device=run.device), nn.Tanh(), nn.Dropout(0.1)) for _ in range(LAYERS)]
@@ -53,9 +53,9 @@ def main(state_bytes: int, variable: str, fault: str) -> None:
     stalls = []
     while run.steps < STEPS:
         if run.steps == STEPS // 2 and os.environ["KEEPSTEP_GENERATION"] == "0":
-            report(halfway=weights(model))
+            report_values(halfway=hash_weights(model))
             if run.rank == run.world_size - 1:
-                inject(fault, run.device)
+                inject_fault(fault, run.device)
         batch = torch.randn(BATCH, width, device=run.device)
         optimizer.zero_grad()
         loss = (model(batch) - batch).square().mean()
@@ -65,9 +65,9 @@ def main(state_bytes: int, variable: str, fault: str) -> None:
         began = time.perf_counter()
         run.step(loss=loss)
         stalls.append(time.perf_counter() - began)
-    report(weights=weights(model), finite=all(weight.isfinite().all() for weight in model.parameters()))
+    report_values(weights=hash_weights(model), finite=all(weight.isfinite().all() for weight in model.parameters()))
     if len(stalls) > WARM_UP:
-        report(stall_s=statistics.median(stalls[WARM_UP:]), bytes=BYTES_PER_WEIGHT * LAYERS * width**2)
+        report_values(stall_s=statistics.median(stalls[WARM_UP:]), bytes=BYTES_PER_WEIGHT * LAYERS * width**2)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ import sys
 import torch
 import torch.distributed as dist
 
-from keepstep.common.network.agreement import Store
+from keepstep.common.network.agreement import KeyValueStore
 from keepstep.frameworks.pytorch.device import CPU
 from keepstep.frameworks.pytorch.distributed.timeouts import NEVER
 from keepstep.patches.pytorch import CPU_COLLECTIVES
@@ -16,7 +16,7 @@ from keepstep.patches.pytorch import CPU_COLLECTIVES
 MAX_GLOO_RANKS = 256  # gloo connects each pair of ranks, at every restart
 
 
-def create_group(device: torch.device, launched: bool) -> Store:
+def create_group(device: torch.device, launched: bool) -> KeyValueStore:
     """Join the other ranks, or create a group of one. Return its store.
 
     The group gets no ``device_id``. With one, NCCL runs a group's sends and receives one after the other, and needs all ranks for each
@@ -31,7 +31,7 @@ def create_group(device: torch.device, launched: bool) -> Store:
     dist.init_process_group(backend, store=store, rank=rank, world_size=world_size)
     if backend != "gloo":
         _serve_cpu_tensors()
-    found: Store = store
+    found: KeyValueStore = store
     return found
 
 

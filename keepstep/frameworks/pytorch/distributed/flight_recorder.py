@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
+from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_atomically
 
 ANSWER_S = 0.5
 STILL_S = 1.0  # NCCL's watchdog notices the end of a collective within 0.1 s
@@ -31,7 +31,7 @@ Json = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class PendingCollective:
+class RecordedCollective:
     name: str
     group: str
     number: int
@@ -46,7 +46,7 @@ class CollectiveAnswer:
     asked: str
     still_s: float
     entered: dict[str, int] = field(default_factory=dict)
-    pending: PendingCollective | None = None
+    pending: RecordedCollective | None = None
 
 
 def answer_questions(shm: Path, rank: int) -> None:
@@ -66,15 +66,15 @@ def _answer_all(question: Path, answer: Path) -> None:
     with contextlib.suppress(Exception):  # a failure here must not stop training
         while True:
             asked = question.read_text()  # blocks until the agent writes
-            counters = [dump["pg_status"] for dump in _dumps(entries=False)]
+            counters = [dump["pg_status"] for dump in _dump_recorders(entries=False)]
             if counters != before:
                 before, since = counters, time.monotonic()
             still_s = time.monotonic() - since
-            found = _read_entries(any(_behind(one) for groups in counters for one in groups.values())) if still_s >= STILL_S else {}
-            write_whole(answer, json.dumps({"asked": asked, "still_s": still_s, **found}).encode())
+            found = _read_entries(any(_is_behind(one) for groups in counters for one in groups.values())) if still_s >= STILL_S else {}
+            write_atomically(answer, json.dumps({"asked": asked, "still_s": still_s, **found}).encode())
 
 
-def _dumps(entries: bool) -> list[Json]:
+def _dump_recorders(entries: bool) -> list[Json]:
     c10d = sys.modules["torch"]._C._distributed_c10d
     recorders = [getattr(c10d, name) for name in RECORDERS if hasattr(c10d, name)]
     dumps = [dump(includeCollectives=entries, onlyActive=False) for dump in recorders]
@@ -89,14 +89,14 @@ def _read_entries(unfinished: bool) -> Json:
         torch.cuda.set_device(max(range(torch.cuda.device_count()), key=torch.cuda.memory_reserved))
     # Autograd's threads work for the main thread. Python knows them only as dummies.
     others = [one for one in threading.enumerate() if one is not threading.main_thread() and type(one).__name__ != "_DummyThread"]
-    return summarize(_dumps(entries=True), {str(one.ident) for one in others})
+    return summarize_dumps(_dump_recorders(entries=True), {str(one.ident) for one in others})
 
 
-def _behind(counters: Mapping[str, str]) -> bool:
+def _is_behind(counters: Mapping[str, str]) -> bool:
     return counters["last_enqueued_collective"] != counters["last_completed_collective"]
 
 
-def summarize(dumps: Collection[Json], background: Collection[str] = ()) -> Json:
+def summarize_dumps(dumps: Collection[Json], background: Collection[str] = ()) -> Json:
     """Return the number of the last collective that the rank has ``entered`` in each group, and the oldest that is ``pending``.
 
     Sends and receives do not count, because pipelines start them ahead of time. Nor does the rank wait for its ``background`` threads."""
@@ -106,7 +106,7 @@ def summarize(dumps: Collection[Json], background: Collection[str] = ()) -> Json
         for entry in (entry for entry in dump.get("entries", ()) if not entry["is_p2p"]):
             group = f"{entry['profiling_name'].partition(':')[0]} group {entry['process_group'][0]}"
             entered[group] = entry["collective_seq_id"]
-            if entry["retired"] or entry["state"] == "completed" or not _behind(dump["pg_status"][str(entry["pg_id"])]):
+            if entry["retired"] or entry["state"] == "completed" or not _is_behind(dump["pg_status"][str(entry["pg_id"])]):
                 unfinished.pop(group, None)  # also earlier entries: the parts of a coalesced collective never retire
             elif entry.get("thread_id") not in background:
                 unfinished.setdefault(group, {})[entered[group]] = entry | {"group": group}
@@ -127,7 +127,7 @@ def _describe(entry: Json) -> Json:
 def ask_ranks(shm: Path, ranks: Collection[int]) -> dict[int, Json]:
     """Return the answer of each rank that gives one. ``still_s``: for how long at least no collective has begun or ended there.
 
-    From STILL_S on, it also has the result of ``summarize``. Ranks look only when asked, so ask twice."""
+    From STILL_S on, it also has the result of ``summarize_dumps``. Ranks look only when asked, so ask twice."""
     token = uuid.uuid4().hex
     asked = {rank for rank in ranks if _ask(NodeFiles(shm).collective_question(rank), token)}
     found: dict[int, Json] = {}

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep.accelerators.vendors import VENDORS
-from keepstep.common.network.untrusted_peers import cutting_strangers
+from keepstep.common.network.untrusted_peers import cut_untrusted_peers
 from keepstep.frameworks.pytorch.distributed.flight_recorder import answer_questions
 from keepstep.frameworks.pytorch.distributed.timeouts import note_timeout
 from keepstep.frameworks.pytorch.gpus import check_at_first_use
@@ -45,7 +45,7 @@ def _create_group(create: Any, *args: Any, **options: Any) -> Any:
     FLIGHT_RECORDER.attempt(_watch_accelerator, given["backend"], given["group_size"])
     if not dist.is_initialized() and os.environ.get("KEEPSTEP_WORLD_SIZE") == str(given["group_size"]):
         given["store"] = _hide_old_keys(given["store"], given["group_rank"])
-    with cutting_strangers("the port of a process group"):
+    with cut_untrusted_peers("the port of a process group"):
         created = create(*call.args, **call.kwargs)
     TIMEOUTS.attempt(lambda: note_timeout(created[0], given.get("timeout")))
     return created

@@ -7,12 +7,12 @@ from itertools import chain, islice
 from typing import Any
 
 from keepstep.dataloading.base import LoaderPosition, has_length
-from keepstep.dataloading.batch_tracker import EARLY, Feed
+from keepstep.dataloading.batch_tracker import EARLY, BatchTracker
 from keepstep.dataloading.sample_order import check_order
 from keepstep.dataloading.sources import DISPATCHER
-from keepstep.frameworks.pytorch.loaders.replay import DataPosition, RunContext, private_worker_seeds
+from keepstep.frameworks.pytorch.loaders.replay import DataPosition, RunContext, isolate_worker_seeds
 from keepstep.patches.data import PREPARED_LOADER
-from keepstep.state.arrays import is_a
+from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.tree import StateError
 
 
@@ -25,7 +25,7 @@ class PreparedPosition(LoaderPosition):
                 "restore: KeepStep cannot follow a loader of this version of accelerate. Use 1.6 or newer, and the newest KeepStep"
             )
         self._loader, self._start, self._data = loader, _patch(type(loader)), DataPosition(run, checks_order=False)
-        self.feed = Feed(lambda _: None)  # ``Feeds`` gives it a voice
+        self.feed = BatchTracker(lambda _: None)  # ``BatchTrackerGroup`` gives it a voice
         self.feed.order_warning = check_order(loader.base_dataloader)
         self._states: dict[int, dict[str, Any]] = {}  # after each batch that a prefetcher may hold
         self._loaded: dict[str, Any] | None = None  # until the next pass has begun
@@ -42,7 +42,7 @@ class PreparedPosition(LoaderPosition):
         self._states[feed.handed_out] = self._state()
         data.taken, self._early = data.taken if self._loaded else 0, False
         batches = iter(self) if self._is_native else data.batches(self, [self._loader], self._loader.iteration)
-        with private_worker_seeds():
+        with isolate_worker_seeds():
             first = iter(list(islice(batches, 1)))
         self._loaded = None
         for batch in chain(first, batches):
@@ -60,7 +60,7 @@ class PreparedPosition(LoaderPosition):
         return state.get("taken") == 0 if state else self._is_last or not (self._data.taken or self._is_native)
 
     def has_common_ends(self, world_size: int) -> bool:
-        return world_size == 1 or is_a(self._loader, DISPATCHER) or has_length(self._loader)
+        return world_size == 1 or isinstance_by_name(self._loader, DISPATCHER) or has_length(self._loader)
 
     def _lagging(self) -> dict[str, Any] | None:
         return self._states.get(self.feed.used()) if self.feed.threaded or self.feed.used() < self.feed.handed_out else None

@@ -16,7 +16,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 
-class Position(Protocol):
+class BatchSource(Protocol):
     """The part of Batches that the loader uses."""
 
     seed: int
@@ -29,10 +29,10 @@ class Position(Protocol):
     def counted(self, batches: Iterable[Any]) -> Iterator[Any]: ...
 
 
-class Loader:
+class BatchesLoader:
     """Iterate over the rest of the current epoch. ``options`` are passed to DataLoader."""
 
-    def __init__(self, position: Position, dataset: Any, options: dict[str, Any]) -> None:
+    def __init__(self, position: BatchSource, dataset: Any, options: dict[str, Any]) -> None:
         taken = sorted(options.keys() & {"batch_size", "shuffle", "sampler", "batch_sampler", "drop_last", "generator"})
         if taken:
             raise ValueError(f"data.loader: leave out {taken[0]}, because Batches sets it")
@@ -44,7 +44,7 @@ class Loader:
             raise ValueError(f"data.loader: the dataset has {len(dataset)} samples, but Batches has {position.length}")
         self.dataset = dataset  # as in a DataLoader
         self._position = position
-        seeded = _Seeded(dataset, position.seed) if options.get("num_workers") else _Plain(dataset)
+        seeded = _SeededDataset(dataset, position.seed) if options.get("num_workers") else _PlainDataset(dataset)
         self._loader = DataLoader(seeded, batch_sampler=_BatchSampler(position), generator=torch.Generator().manual_seed(0), **options)
 
     def __len__(self) -> int:
@@ -62,7 +62,7 @@ class Loader:
 class _BatchSampler:
     """Yields (epoch, sample index) pairs in batches, from the position at the start of each iteration."""
 
-    def __init__(self, position: Position) -> None:
+    def __init__(self, position: BatchSource) -> None:
         self._position = position
 
     def __len__(self) -> int:
@@ -73,7 +73,7 @@ class _BatchSampler:
         return ([(epoch, int(sample)) for sample in self._position.samples(epoch, number)] for number in numbers)
 
 
-class _Plain:
+class _PlainDataset:
     """Loads samples in the training process, where random numbers come from generators that are saved."""
 
     def __init__(self, dataset: Any) -> None:
@@ -86,7 +86,7 @@ class _Plain:
         return [self.dataset[number] for number in numbers]
 
 
-class _Seeded:
+class _SeededDataset:
     """Loads samples in a worker process, with new seeds for each sample, or for each batch if the dataset has ``__getitems__``."""
 
     def __init__(self, dataset: Any, seed: int) -> None:

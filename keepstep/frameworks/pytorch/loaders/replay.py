@@ -24,13 +24,13 @@ from torch.utils.data import DataLoader, IterableDataset
 from keepstep.dataloading.sample_order import check_order
 from keepstep.dataloading.sources import DISPATCHER, LOADER, PREPARED
 from keepstep.frameworks.pytorch.device import CPU, device_random_state, set_device_random_state
-from keepstep.frameworks.pytorch.loaders.seeker import Anchor, Seeker, dataset_state, has_position, lasting_dataset
+from keepstep.frameworks.pytorch.loaders.seeker import LoaderSeeker, SeekAnchor, copy_dataset_state, find_persistent_dataset, has_position
 from keepstep.patches.data import PREPARED_LOADER, SKIP_BATCHES, STATEFUL_LOADER, WORKER_SEEDS
-from keepstep.patches.patch import Patch, limit_to_thread
+from keepstep.patches.patch import LibraryPatch, limit_to_thread
 from keepstep.reasons import EventReason
-from keepstep.state.arrays import is_a
+from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.model_files import SOURCES
-from keepstep.state.parts import is_generator, load_into, random_state, set_random_state, state_of
+from keepstep.state.parts import get_part_state, get_random_state, is_generator, restore_part, set_random_state
 from keepstep.state.pickle_guard import restrict_pickle
 
 RELOADED = 3  # batches: one to start the loader, one that fetches ahead, and the last one that was used
@@ -68,8 +68,8 @@ class DataPosition:
         self._marks: list[Any] = []  # random state before the epoch, and before each of its last two batches
         self._sample: list[torch.Tensor] = []  # of the last batch
         self._expected: int | None = None
-        self._seeker = Seeker()
-        self._dataset: Any = None  # see ``lasting_dataset``
+        self._seeker = LoaderSeeker()
+        self._dataset: Any = None  # see ``find_persistent_dataset``
         self._began_with: Any = None  # its state before this epoch
         self._is_imported = False  # the restored state, until the dataset has loaded it
         self._joined = 1  # batches of the loader in one batch of training
@@ -81,8 +81,8 @@ class DataPosition:
         self._set_generators(self._restored)
         self._restored, self.seed = {}, [torch.initial_seed(), self._run.rank, epoch]
         if not (self.taken and self._marks):
-            self._marks, self._expected, self._seeker = [self._mark()] * 3, None, Seeker()
-        self._follow_dataset(lasting_dataset(loaders[0]))
+            self._marks, self._expected, self._seeker = [self._mark()] * 3, None, LoaderSeeker()
+        self._follow_dataset(find_persistent_dataset(loaders[0]))
         iterator = self._read(source, loaders)
         if self.taken:
             with self._run.phase("restore"):
@@ -108,7 +108,7 @@ class DataPosition:
             with restrict_pickle(self._is_imported):
                 dataset.load_state_dict(deepcopy(self._began_with))
         else:
-            self._began_with = None if dataset is None else dataset_state(dataset)
+            self._began_with = None if dataset is None else copy_dataset_state(dataset)
         self._dataset = dataset
         self._is_imported = False
 
@@ -119,7 +119,7 @@ class DataPosition:
             numbered = enumerate(source, self.skipped + 1)
             first = list(islice(numbered, 1))  # some loaders only start now
         for path in _data_generators(loaders) - known:
-            warn_lost(self._run, f"the random generator {path}", "Create it in __init__, not at the first batch")
+            warn_state_lost(self._run, f"the random generator {path}", "Create it in __init__, not at the first batch")
         if first:
             yield first.pop()
             yield from numbered
@@ -130,21 +130,21 @@ class DataPosition:
         loader = outer.base_dataloader if _is_known_wrapper(outer) else outer
         known = len(loaders) == 1 and _is_known_loader(loader)
         self.skipped = max(0, self.taken - RELOADED) if known else 0
-        if known and is_a(loader, LOADER) and loader._initial_iter_for_state_dict:  # that iterator began without us
+        if known and isinstance_by_name(loader, LOADER) and loader._initial_iter_for_state_dict:  # that iterator began without us
             loader.load_state_dict({})
-        if not known or is_a(outer, DISPATCHER) or not _has_indices(loader):
+        if not known or isinstance_by_name(outer, DISPATCHER) or not _has_indices(loader):
             if any(getattr(each, "persistent_workers", False) for each in loaders):
-                warn_lost(self._run, "the random state of persistent loader workers", "Turn off persistent workers if they use it")
+                warn_state_lost(self._run, "the random state of persistent loader workers", "Turn off persistent workers if they use it")
             return self._seeking(outer, loader) if known else nullcontext()
         for path in _data_generators(loaders) if loader.num_workers else ():
-            warn_lost(
+            warn_state_lost(
                 self._run, f"each loader worker's copy of {path}", "If batches draw from it, use the global random generators instead"
             )
-        return SKIP_BATCHES.swap(loader, batch_sampler=_Sampler(loader.batch_sampler, self, loader.num_workers > 0))
+        return SKIP_BATCHES.swap(loader, batch_sampler=_ResumingSampler(loader.batch_sampler, self, loader.num_workers > 0))
 
     def _seeking(self, outer: Any, loader: Any) -> AbstractContextManager[Any]:
         kept = 0
-        if is_a(outer, DISPATCHER):  # rank 0 reads for all ranks, and fills up the epoch's last batch from the first one
+        if isinstance_by_name(outer, DISPATCHER):  # rank 0 reads for all ranks, and fills up the epoch's last batch from the first one
             if outer.state.process_index:
                 return nullcontext()
             kept = self._joined = 1 if outer.split_batches or getattr(outer, "submesh_tp", None) else outer.state.num_processes
@@ -153,7 +153,7 @@ class DataPosition:
         kind = next(kind for kind in type(loader).__mro__ if "__iter__" in vars(kind))
         return SKIP_BATCHES.wrap(kind, __iter__=lambda start, each: batches(each, start) if each is loader else start(each))
 
-    def _anchor(self) -> Anchor | None:
+    def _anchor(self) -> SeekAnchor | None:
         return self._seeker.advance((self.taken - RELOADED) * self._joined)
 
     def _replay(self, iterator: Iterator[tuple[int, Any]], epoch: int) -> None:
@@ -171,7 +171,7 @@ class DataPosition:
 
     def _mark(self) -> dict[str, Any]:
         return (
-            random_state()
+            get_random_state()
             | {"torch": torch.get_rng_state(), "own": self._generator_states()}
             | device_random_state(self._run.device or CPU)
         )
@@ -183,11 +183,11 @@ class DataPosition:
         self._set_generators(mark["own"])
 
     def _generator_states(self) -> dict[str, Any]:
-        return {path: state_of(generator) for path, generator in self._generators.items()}
+        return {path: get_part_state(generator) for path, generator in self._generators.items()}
 
     def _set_generators(self, states: dict[str, Any]) -> None:
         for path in states.keys() & self._generators.keys():
-            load_into(self._generators[path], states[path])
+            restore_part(self._generators[path], states[path])
 
     def _checksum(self) -> int:
         return zlib.crc32(repr([values.tolist() for values in self._sample]).encode())
@@ -195,7 +195,10 @@ class DataPosition:
     def state_dict(self, has_ended: bool = False) -> dict[str, Any]:
         """``has_ended``: the epoch is over, although ``taken`` is not 0 yet."""
         taken = 0 if has_ended else self.taken
-        stream = {"anchor": self._anchor(), "dataset": self._began_with if taken or self._dataset is None else dataset_state(self._dataset)}
+        stream = {
+            "anchor": self._anchor(),
+            "dataset": self._began_with if taken or self._dataset is None else copy_dataset_state(self._dataset),
+        }
         own = self._restored or self._generator_states()
         return {"taken": taken, "marks": list(self._marks), "own": own, "checksum": self._checksum()} | stream | self.import_mark()
 
@@ -206,17 +209,17 @@ class DataPosition:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.taken, self._marks, self._restored, self._expected = state["taken"], state["marks"], state["own"], state["checksum"]
         self._is_imported = SOURCES.is_imported or "imported" in state
-        self._seeker, self._dataset, self._began_with = Seeker(state.get("anchor"), self._is_imported), None, state.get("dataset")
+        self._seeker, self._dataset, self._began_with = LoaderSeeker(state.get("anchor"), self._is_imported), None, state.get("dataset")
 
 
 def _is_known_wrapper(loader: Any) -> bool:
-    if is_a(loader, DISPATCHER) and not PREPARED_LOADER.fits(DataLoaderDispatcher=loader):
+    if isinstance_by_name(loader, DISPATCHER) and not PREPARED_LOADER.fits(DataLoaderDispatcher=loader):
         return False
     return _iterates_as(loader, *PREPARED) and PREPARED_LOADER.fits(DataLoaderAdapter=loader) and not loader.skip_batches
 
 
 def _is_known_loader(loader: Any) -> bool:
-    if is_a(loader, LOADER) and not STATEFUL_LOADER.fits(StatefulDataLoader=loader):
+    if isinstance_by_name(loader, LOADER) and not STATEFUL_LOADER.fits(StatefulDataLoader=loader):
         return False
     return _iterates_as(loader, "torch.utils.data.dataloader.DataLoader", LOADER) and SKIP_BATCHES.fits(DataLoader=loader)
 
@@ -229,11 +232,11 @@ def _iterates_as(loader: Any, *names: str) -> bool:
 
 def _has_indices(loader: Any) -> bool:
     """Whether the sampler alone decides what a batch holds."""
-    has_state = is_a(loader, LOADER) and hasattr(loader.dataset, "state_dict")
+    has_state = isinstance_by_name(loader, LOADER) and hasattr(loader.dataset, "state_dict")
     return loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset) and not has_state
 
 
-class _Sampler:
+class _ResumingSampler:
     """A batch sampler that starts at the position."""
 
     def __init__(self, sampler: Any, position: DataPosition, for_workers: bool) -> None:
@@ -248,13 +251,13 @@ class _Sampler:
     def __iter__(self) -> Iterator[Any]:
         return self._seeded() if self._for_workers else islice(self._sampler, self._position.skipped, None)
 
-    def _seeded(self) -> Iterator[_Seeded]:
+    def _seeded(self) -> Iterator[_SeededIndices]:
         """Start the sampler only at the first batch, because torch calls ``iter`` twice for new workers and once for reused ones."""
         for number, indices in islice(enumerate(self._sampler), self._position.skipped, None):
-            yield _Seeded(indices, [*self._position.seed, number])
+            yield _SeededIndices(indices, [*self._position.seed, number])
 
 
-class _Seeded:
+class _SeededIndices:
     """Sample indices that seed the worker process which unpickles them. So a batch does not depend on those that we skip."""
 
     def __init__(self, indices: Any, seed: list[int]) -> None:
@@ -272,7 +275,7 @@ def _seed_worker(indices: Any, seed: list[int]) -> Any:
 
 
 @contextmanager
-def _patched_loaders(patch: Patch, **wrappers: Any) -> Iterator[None]:
+def _patched_loaders(patch: LibraryPatch, **wrappers: Any) -> Iterator[None]:
     """Wrap a method of DataLoader, and torchdata's version too."""
     stateful = getattr(sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", None)
     with ExitStack() as undo:
@@ -281,18 +284,18 @@ def _patched_loaders(patch: Patch, **wrappers: Any) -> Iterator[None]:
         yield
 
 
-def idle_loaders() -> AbstractContextManager[Any]:
+def suppress_loaders() -> AbstractContextManager[Any]:
     """Make loaders yield nothing, and drop a state that they have loaded: our position counts from the start of the epoch."""
 
     def idle(start: Any, loader: Any) -> Any:
-        if is_a(loader, LOADER):
+        if isinstance_by_name(loader, LOADER):
             loader.next_iter_state = None
         return iter(())
 
     return _patched_loaders(SKIP_BATCHES, __iter__=limit_to_thread(idle))
 
 
-def private_worker_seeds() -> AbstractContextManager[Any]:
+def isolate_worker_seeds() -> AbstractContextManager[Any]:
     """Give loaders with persistent workers their own generator. They draw one seed per process, so a restart would draw one too many."""
 
     def get_iterator(start: Any, loader: Any) -> Any:
@@ -305,7 +308,7 @@ def private_worker_seeds() -> AbstractContextManager[Any]:
     return _patched_loaders(WORKER_SEEDS, _get_iterator=limit_to_thread(get_iterator))
 
 
-def warn_lost(run: RunContext, lost: str, remedy: str) -> None:
+def warn_state_lost(run: RunContext, lost: str, remedy: str) -> None:
     run._session.warn(EventReason.STATE_NOT_SAVED, lost, f"A restart loses {lost}, so training may not resume bit for bit. {remedy}")
 
 

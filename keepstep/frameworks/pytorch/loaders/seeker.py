@@ -17,52 +17,54 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from keepstep.common.progress import PROGRESS
-from keepstep.dataloading.random_draws import global_generators, has_drawn
+from keepstep.dataloading.random_draws import global_generator_states, has_drawn
 from keepstep.dataloading.sources import LOADER, PREPARED, STREAM, holds_inexact_stream
 from keepstep.dataloading.streams import ExactStream, can_seek, starts_over
 from keepstep.patches.data import SKIP_BATCHES
-from keepstep.state.arrays import is_a
+from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.pickle_guard import restrict_pickle
-from keepstep.state.tree import CAPTURE_ERRORS, flatten
+from keepstep.state.tree import CAPTURE_ERRORS, flatten_tree
 
-Anchor = tuple[int, list[Any]]  # the number of batches before it, and the state of each worker's dataset; None if it has no samples
-Start = Callable[[Any], Iterator[Any]]  # a loader's ``__iter__``
+SeekAnchor = tuple[int, list[Any]]  # the number of batches before it, and the state of each worker's dataset; None if it has no samples
+IteratorFactory = Callable[[Any], Iterator[Any]]  # a loader's ``__iter__``
 
 
 def has_position(loader: Any) -> bool:
     dataset = loader.dataset
     if loader.persistent_workers or not getattr(loader, "in_order", True) or not isinstance(dataset, IterableDataset):
         return False
-    if is_a(dataset, STREAM):
+    if isinstance_by_name(dataset, STREAM):
         return can_seek(dataset)
     # In another loader, these methods may mean something else.
-    return is_a(loader, LOADER) and hasattr(dataset, "state_dict") and not holds_inexact_stream(dataset)
+    return isinstance_by_name(loader, LOADER) and hasattr(dataset, "state_dict") and not holds_inexact_stream(dataset)
 
 
-def lasting_dataset(loader: Any) -> Any:
+def find_persistent_dataset(loader: Any) -> Any:
     """Return the dataset of a StatefulDataLoader if its state may carry over to the next epoch. Else return None."""
-    loader = getattr(loader, "base_dataloader", loader) if is_a(loader, *PREPARED) else loader
-    has_state = is_a(loader, LOADER) and not loader.num_workers and hasattr(loader.dataset, "state_dict")
+    loader = getattr(loader, "base_dataloader", loader) if isinstance_by_name(loader, *PREPARED) else loader
+    has_state = isinstance_by_name(loader, LOADER) and not loader.num_workers and hasattr(loader.dataset, "state_dict")
     # A stream of ``datasets`` would begin each later pass at a loaded state.
-    if has_state and not any(is_a(each, STREAM) for each in (loader.dataset, *getattr(loader.dataset, "__dict__", {}).values())):
+    if has_state and not any(
+        isinstance_by_name(each, STREAM) for each in (loader.dataset, *getattr(loader.dataset, "__dict__", {}).values())
+    ):
         return loader.dataset
     return None
 
 
-class Seeker:
+class LoaderSeeker:
     """The anchors of one epoch."""
 
-    def __init__(self, anchor: Anchor | None = None, is_imported: bool = False) -> None:
+    def __init__(self, anchor: SeekAnchor | None = None, is_imported: bool = False) -> None:
         self._anchors = [anchor] if anchor else []
         self._is_imported = is_imported
 
-    def advance(self, count: int) -> Anchor | None:
+    def advance(self, count: int) -> SeekAnchor | None:
         """Return the last anchor with at most ``count`` batches before it, and forget the earlier ones."""
         while len(self._anchors) > 1 and self._anchors[1][0] <= count:
             del self._anchors[0]
         return self._anchors[0] if self._anchors and self._anchors[0][0] <= count else None
 
-    def batches(self, loader: Any, start: Start, seeks: bool, skipped: int, kept: int) -> Iterator[Any]:
+    def batches(self, loader: Any, start: IteratorFactory, seeks: bool, skipped: int, kept: int) -> Iterator[Any]:
         """Return the batches of an epoch, without the ``skipped`` ones that follow the first ``kept``."""
         anchor = self.advance(skipped)
         if anchor and kept and not loader.num_workers and starts_over(anchor[1][0]):
@@ -72,16 +74,16 @@ class Seeker:
                 self._anchors = []
             with torch.random.fork_rng(devices=[]):  # both iterators draw the same seed for their workers
                 head = list(islice(start(loader), kept)) if kept else []
-            return chain(head, _without(self._started(loader, start, anchor), 0, kept + skipped - anchor[0]))
+            return chain(head, _skip_batches(self._started(loader, start, anchor), 0, kept + skipped - anchor[0]))
         self._anchors = []
         if skipped:
             print(f"keepstep: The training data cannot seek, so this restart reads {skipped} batches again", flush=True)
         batches = self._started(loader, start, (0, [None] * max(1, loader.num_workers))) if seeks else start(loader)
-        return _without(batches, kept, skipped, self.advance)
+        return _skip_batches(batches, kept, skipped, self.advance)
 
-    def _started(self, loader: Any, start: Start, anchor: Anchor) -> Iterator[Any]:
-        dataset = ExactStream(loader.dataset) if is_a(loader.dataset, STREAM) else loader.dataset
-        collate = _Reporting(dataset, loader.collate_fn, loader.batch_size, self._is_imported)
+    def _started(self, loader: Any, start: IteratorFactory, anchor: SeekAnchor) -> Iterator[Any]:
+        dataset = ExactStream(loader.dataset) if isinstance_by_name(loader.dataset, STREAM) else loader.dataset
+        collate = _ReportingCollate(dataset, loader.collate_fn, loader.batch_size, self._is_imported)
         begin = partial(collate.begin, deepcopy(anchor[1]))
         if not loader.num_workers:
             begin(None, 0)
@@ -98,7 +100,7 @@ class Seeker:
             yield batch
 
 
-def _without(batches: Iterator[Any], kept: int, skipped: int, passed: Callable[[int], Any] = int) -> Iterator[Any]:
+def _skip_batches(batches: Iterator[Any], kept: int, skipped: int, passed: Callable[[int], Any] = int) -> Iterator[Any]:
     yield from islice(batches, kept)
     for count, _ in enumerate(islice(batches, skipped)):
         passed(count)
@@ -107,12 +109,12 @@ def _without(batches: Iterator[Any], kept: int, skipped: int, passed: Callable[[
 
 
 @dataclass
-class _Report:
+class _WorkerStateReport:
     worker: int
     state: Any  # None if it would not bring the worker back to this batch
 
 
-class _Reporting:
+class _ReportingCollate:
     """A ``collate_fn`` that adds a report to each batch."""
 
     def __init__(self, dataset: Any, collate: Callable[[Any], Any], batch_size: int | None, is_imported: bool) -> None:
@@ -124,22 +126,22 @@ class _Reporting:
     def begin(self, states: list[Any], initialize: Callable[[int], None] | None, worker: int) -> None:
         if initialize:
             initialize(worker)
-        self._worker, self._generators = worker, global_generators() if get_worker_info() else None
+        self._worker, self._generators = worker, global_generator_states() if get_worker_info() else None
         if states[worker] is not None:
             with restrict_pickle(self._is_imported):
                 self._dataset.load_state_dict(states[worker])
 
-    def __call__(self, samples: Any) -> tuple[Any, _Report]:
+    def __call__(self, samples: Any) -> tuple[Any, _WorkerStateReport]:
         has_ended = self._batch_size is not None and len(samples) < self._batch_size  # the dataset may have reset its position
         batch = self._collate(samples)
-        drew = self._generators is not None and has_drawn(self._generators, global_generators())
-        return batch, _Report(self._worker, None if has_ended or drew else dataset_state(self._dataset))
+        drew = self._generators is not None and has_drawn(self._generators, global_generator_states())
+        return batch, _WorkerStateReport(self._worker, None if has_ended or drew else copy_dataset_state(self._dataset))
 
 
-def dataset_state(dataset: Any) -> Any:
+def copy_dataset_state(dataset: Any) -> Any:
     """Return a copy of the dataset's state, or None if no snapshot could hold it."""
     try:
-        flatten(state := dataset.state_dict())
+        flatten_tree(state := dataset.state_dict())
     except CAPTURE_ERRORS:  # the script may never call that method
         return None
     return deepcopy(state)

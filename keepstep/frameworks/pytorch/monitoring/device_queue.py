@@ -9,7 +9,7 @@ from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from torch.distributed.tensor import DTensor
 
 
-class Copy:
+class PendingScalar:
     """A one-element tensor on its way to the host. Like any operation, the copy runs on the current stream."""
 
     def __init__(self, tensor: torch.Tensor) -> None:
@@ -36,7 +36,7 @@ class TorchQueue:
     def drain(self) -> None:
         torch.accelerator.synchronize(self._device)
 
-    def read_later(self, value: Any) -> Copy | None:
+    def read_later(self, value: Any) -> PendingScalar | None:
         if not isinstance(value, torch.Tensor) or value.device.type != self._device.type or value.numel() != 1:
             return None
         if isinstance(value, DTensor):
@@ -45,4 +45,4 @@ class TorchQueue:
             value = value.wait()  # only the stream waits
         # A subclass may compute with the copy before it has arrived.
         plain = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout is torch.strided and not value.is_complex()
-        return Copy(value.detach().resolve_neg()) if plain and value.numel() == 1 else None
+        return PendingScalar(value.detach().resolve_neg()) if plain and value.numel() == 1 else None

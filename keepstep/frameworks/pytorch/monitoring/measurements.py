@@ -6,10 +6,10 @@ from typing import Any
 
 import torch
 
-from keepstep.frameworks.base import Prepared
+from keepstep.frameworks.base import PreparedAllReduce
 
 
-def prepare_all_reduce(device: Any, values: Any) -> Prepared:
+def prepare_all_reduce(device: Any, values: Any) -> PreparedAllReduce:
     """Put a float32 vector on this rank's devices, ready to be summed over all ranks."""
     tensor = torch.from_numpy(values).to(device)
 
@@ -19,4 +19,4 @@ def prepare_all_reduce(device: Any, values: Any) -> Prepared:
             torch.accelerator.synchronize(device)
         return tensor
 
-    return Prepared(run, lambda result: result.cpu().numpy())
+    return PreparedAllReduce(run, lambda result: result.cpu().numpy())

@@ -26,7 +26,7 @@ class _OurProfiler(torch.profiler.profile):  # type: ignore[misc]
 
 
 @contextmanager
-def profiled(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
+def record_trace(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
     """Write a trace of the context to ``folder``. ``stop`` ends the context. Raises RuntimeError if that is unsafe."""
     if threading.current_thread() is not threading.main_thread():  # another thread may end before the trace does
         raise RuntimeError("the script trains outside its main thread, where a trace can crash it. Call run.step in the main thread")

@@ -12,23 +12,23 @@ import torch.distributed as dist
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.tensor import DTensor
 
-from keepstep.frameworks.pytorch.state.sharded import parameters
+from keepstep.frameworks.pytorch.state.sharded import list_parameters
 from keepstep.frameworks.pytorch.state.unsharded import is_sharded_over_all
-from keepstep.frameworks.pytorch.wrappers import ddp_modules, is_engine, uncompiled
-from keepstep.state.arrays import is_a
+from keepstep.frameworks.pytorch.wrappers import find_ddp_modules, is_engine, unwrap_compiled
+from keepstep.state.arrays import isinstance_by_name
 
 
 def is_data_parallel(parts: dict[str, Any]) -> bool:
     """Whether each rank trains the whole model on a batch of its own."""
-    sizes = [ddp.process_group.size() for ddp in ddp_modules(parts).values()]
-    sizes += [part.dp_world_size for part in map(uncompiled, parts.values()) if is_engine(part) and not part.has_moe_layers]
+    sizes = [ddp.process_group.size() for ddp in find_ddp_modules(parts).values()]
+    sizes += [part.dp_world_size for part in map(unwrap_compiled, parts.values()) if is_engine(part) and not part.has_moe_layers]
     return dist.get_world_size() in (1, *sizes) or is_sharded_over_all(parts)
 
 
 def gradient_bytes(parts: dict[str, Any]) -> int | None:
     """Return None if this rank may know only a part of the model, as in a pipeline."""
     models = [part for part in parts.values() if isinstance(part, torch.nn.Module)]
-    updated = {id(param): param for part in parts.values() if isinstance(part, torch.optim.Optimizer) for param in parameters(part)}
+    updated = {id(param): param for part in parts.values() if isinstance(part, torch.optim.Optimizer) for param in list_parameters(part)}
     # A teacher or an average may require gradients too. DeepSpeed's optimizers know only copies of the parameters.
     trained = [model for model in models if not updated.keys().isdisjoint(map(id, model.parameters()))] or models
     meshes = {param.device_mesh.size() for model in trained for param in model.parameters() if isinstance(param, DTensor)}
@@ -48,11 +48,11 @@ def _sizes(model: Any) -> Iterator[tuple[int, int]]:
             yield id(param), getattr(param, "ds_numel", param.numel()) * param.element_size()
 
 
-def global_batch(batch_sampler: Any, parts: dict[str, Any]) -> int | None:
+def global_batch_size(batch_sampler: Any, parts: dict[str, Any]) -> int | None:
     """Return the samples of all ranks in one batch of a DataLoader, or None."""
     if not isinstance(size := getattr(batch_sampler, "batch_size", None), int):
         return None
-    if is_a(batch_sampler, "accelerate.data_loader.BatchSamplerShard"):
+    if isinstance_by_name(batch_sampler, "accelerate.data_loader.BatchSamplerShard"):
         return size if batch_sampler.split_batches else size * int(batch_sampler.num_processes)
     if isinstance(replicas := getattr(getattr(batch_sampler, "sampler", None), "num_replicas", None), int):
         return size * replicas

@@ -28,7 +28,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 from keepstep.common.protection_reports import require_protection
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.pytorch import STEP_COUNTING
-from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.protection import NEVER_RESTORES, FirstUpdate
 from keepstep.protocol.status_page import StatusPage, unix_time
 
@@ -93,7 +93,7 @@ class _StepCounter:
     def __init__(self) -> None:
         self.before_update: Callable[[Optimizer], None] | None = None
         self._is_off = self._has_entered = False
-        self._page: _Page | None = None
+        self._page: _StepPublisher | None = None
         self._lead: tuple[weakref.ref[Optimizer], int] | None = None  # with the id of its first parameter
         self._uncounted: Counter[tuple[weakref.ref[Optimizer], int]] = Counter()  # updates since the last step
         self._checked_state = 0  # id of the lead's state; ``load_state_dict`` replaces that
@@ -140,7 +140,7 @@ class _StepCounter:
         elif page.pid != os.getpid():
             self._is_off = True
         elif update == self._lead:
-            if id(optimizer.state) != self._checked_state and _step_in(optimizer) != page.board.step + 1:
+            if id(optimizer.state) != self._checked_state and _read_optimizer_step(optimizer) != page.board.step + 1:
                 page.board.forget_restored()
                 if id(optimizer.state) != self._first_state:
                     _forget_first_update()
@@ -161,13 +161,13 @@ class _StepCounter:
         if may_replay or (board := _claim_page()) is None:
             self._is_off = True
             return
-        self._page = _Page(board)
+        self._page = _StepPublisher(board)
         self._first_state = id(optimizer.state)
         if board.step:
             _forget_first_update()
         elif self._initial and (file := _first_update_file()):
-            write_whole(file, json.dumps(asdict(self._initial.describe(optimizer))).encode())
-        if board.step or not (step := _step_in(optimizer)):  # an earlier program of the job's shell script may have trained
+            write_atomically(file, json.dumps(asdict(self._initial.describe(optimizer))).encode())
+        if board.step or not (step := _read_optimizer_step(optimizer)):  # an earlier program of the job's shell script may have trained
             board.forget_restored()
             step = board.step + 1
         else:
@@ -194,7 +194,7 @@ def _forget_first_update() -> None:
         file.unlink(missing_ok=True)
 
 
-def _step_in(optimizer: Optimizer) -> int | None:
+def _read_optimizer_step(optimizer: Optimizer) -> int | None:
     """Return the optimizer's own count of its steps, if it has one. This may wait for the GPU."""
     if hasattr(optimizer, "found_inf"):  # a fused optimizer under a GradScaler skips steps, and only the GPU knows which
         return None
@@ -223,7 +223,7 @@ def _claim_page() -> StatusPage | None:
     return StatusPage.create(files.counted_steps(rank), generation, os.getpid())
 
 
-class _Page:
+class _StepPublisher:
     """Publishes steps with their times. The excess of an unusually long one counts as work between steps, such as an evaluation."""
 
     def __init__(self, board: StatusPage) -> None:

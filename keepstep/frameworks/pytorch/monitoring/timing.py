@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.common.stopwatch import COMMUNICATION, DATA_WAIT, STOPWATCH
 from keepstep.frameworks.pytorch.state.unsharded import fsdp_groups, is_sharded_over_all
-from keepstep.frameworks.pytorch.wrappers import ddp_modules
+from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
 from keepstep.patches.pytorch import DATA_TIMING, DDP_TIMING, FSDP_TIMING
 
 # Methods of fully_shard's groups. On CPUs, the call that starts a collective blocks. On accelerators, it runs on another stream, and we
@@ -79,7 +79,7 @@ class DeviceTimer:
         return None
 
 
-class Timing:
+class TimingHooks:
     """Owns the hooks."""
 
     def __init__(self, device: torch.device) -> None:
@@ -91,7 +91,7 @@ class Timing:
         """Measure all data loaders, and the DDP and FSDP modules among ``parts``. This replaces earlier hooks."""
         self.close()
         DATA_TIMING.attempt(self._watch_loaders)
-        if modules := [ddp for ddp in ddp_modules(parts).values() if ddp.process_group.size() > 1]:
+        if modules := [ddp for ddp in find_ddp_modules(parts).values() if ddp.process_group.size() > 1]:
             DDP_TIMING.attempt(self._watch_ddp, modules)
         FSDP_TIMING.attempt(self._watch_fsdp, parts)
 

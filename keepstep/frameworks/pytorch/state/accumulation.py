@@ -23,16 +23,16 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 
 from keepstep.dataloading.sources import PREPARED
 from keepstep.frameworks.pytorch.state.deepspeed import has_open_window
-from keepstep.frameworks.pytorch.state.sharded import fit, laid_out_like, node_of, parameters
-from keepstep.frameworks.pytorch.state.unsharded import unreduced
-from keepstep.frameworks.pytorch.wrappers import ACCELERATED, ddp_modules, is_engine, scaler_of, uncompiled
+from keepstep.frameworks.pytorch.state.sharded import fit_layout, list_parameters, match_strides, tensor_to_node
+from keepstep.frameworks.pytorch.state.unsharded import find_unreduced_params
+from keepstep.frameworks.pytorch.wrappers import ACCELERATED, find_ddp_modules, find_grad_scaler, is_engine, unwrap_compiled
 from keepstep.patches.pytorch import SKIPPED_UPDATES
-from keepstep.state.arrays import is_a
-from keepstep.state.in_place import write
+from keepstep.state.arrays import isinstance_by_name
+from keepstep.state.in_place import write_in_place
 from keepstep.state.tree import StateError
 
 
-class Windows:
+class AccumulationTracker:
     """Watches the steps of all optimizers from its creation on."""
 
     def __init__(self) -> None:
@@ -53,11 +53,13 @@ class Windows:
 
     def begin(self, parts: dict[str, Any]) -> None:
         self._is_recording = True
-        self._hiding = [name for name, part in parts.items() if is_a(part, ACCELERATED, *PREPARED) or is_engine(uncompiled(part))]
+        self._hiding = [
+            name for name, part in parts.items() if isinstance_by_name(part, ACCELERATED, *PREPARED) or is_engine(unwrap_compiled(part))
+        ]
         modules = (module for part in parts.values() if isinstance(part, Module) for module in part.modules())
         self._sharded = WeakSet(module for module in modules if isinstance(module, FSDPModule | FullyShardedDataParallel))
         self._has_flat_gradients = any(isinstance(module, FullyShardedDataParallel) for module in self._sharded)
-        found = (scaler_of(part) or part for part in parts.values())
+        found = (find_grad_scaler(part) or part for part in parts.values())
         self._scalers = [each for each in found if isinstance(each, GradScaler) and each.is_enabled()]
         for scaler in self._scalers:
             SKIPPED_UPDATES.check(GradScaler=scaler)
@@ -100,7 +102,7 @@ class Windows:
         """Whether the last step has left a window open that ``state`` cannot save. All ranks get the same answer."""
         if self._is_hidden_by_fsdp(parts):
             return True
-        hiding = (uncompiled(parts[name]) for name in self._hiding)
+        hiding = (unwrap_compiled(parts[name]) for name in self._hiding)
         return any(has_open_window(part) if is_engine(part) else not part.gradient_state.sync_gradients for part in hiding)
 
     def _is_hidden_by_fsdp(self, parts: dict[str, Any]) -> bool:
@@ -109,45 +111,48 @@ class Windows:
         if self._has_flat_gradients and not (self._stepped or self._skipped):
             return True
         waiting = {id(p) for part in parts.values() if isinstance(part, Optimizer) for _, p in self._not_updated(part)}
-        return bool(waiting) and not waiting.isdisjoint(map(id, unreduced(list(self._sharded))))
+        return bool(waiting) and not waiting.isdisjoint(map(id, find_unreduced_params(list(self._sharded))))
 
     def state(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Return ``gradients`` by part and index, and ``unsynced`` DDP modules, or {} if no window is open. Raises StateError."""
         if self._is_hidden_by_fsdp(parts):
             return {}
-        unsynced = [name for name, ddp in ddp_modules(parts).items() if _unsynced(ddp)]
+        unsynced = [name for name, ddp in find_ddp_modules(parts).items() if _is_unsynced(ddp)]
         gradients = {name: found for name, part in parts.items() if isinstance(part, Optimizer) and (found := self._unused(part))}
         return {"gradients": gradients, "unsynced": unsynced} if gradients or unsynced else {}
 
     def _unused(self, optimizer: Optimizer) -> dict[int, Any]:
-        return {i: node_of(p.grad) for i, p in self._not_updated(optimizer) if p.grad is not None}
+        return {i: tensor_to_node(p.grad) for i, p in self._not_updated(optimizer) if p.grad is not None}
 
     def _not_updated(self, optimizer: Optimizer) -> Iterator[tuple[int, Any]]:
-        if id(optimizer) in self._stepped or id(optimizer.optimizer if is_a(optimizer, ACCELERATED) else optimizer) in self._skipped:
+        if (
+            id(optimizer) in self._stepped
+            or id(optimizer.optimizer if isinstance_by_name(optimizer, ACCELERATED) else optimizer) in self._skipped
+        ):
             return
-        used = {id(p) for stepped in self._stepped.values() for p in parameters(stepped)}  # an optimizer may wrap another one
-        yield from ((i, p) for i, p in enumerate(parameters(optimizer)) if id(p) not in used)
+        used = {id(p) for stepped in self._stepped.values() for p in list_parameters(stepped)}  # an optimizer may wrap another one
+        yield from ((i, p) for i, p in enumerate(list_parameters(optimizer)) if id(p) not in used)
 
 
 def ranks_may_drift(parts: dict[str, Any]) -> bool:
     """Whether ranks may be several steps apart, because the last backward pass did not wait for the others."""
-    return any(map(_unsynced, ddp_modules(parts).values()))
+    return any(map(_is_unsynced, find_ddp_modules(parts).values()))
 
 
-def reopen(parts: dict[str, Any], saved: dict[str, Any]) -> None:
-    """Continue with the window from ``Windows.state``. Raises StateError if a parameter is missing or has another shape."""
-    for name, ddp in ddp_modules(parts).items():
+def restore_window(parts: dict[str, Any], saved: dict[str, Any]) -> None:
+    """Continue with the window from ``AccumulationTracker.state``. Raises StateError if a parameter is missing or has another shape."""
+    for name, ddp in find_ddp_modules(parts).items():
         ddp.require_forward_param_sync = name not in saved["unsynced"]
     for name, gradients in saved["gradients"].items():
-        places = parameters(parts[name])
+        places = list_parameters(parts[name])
         for place, gradient in gradients.items():
-            fitted = fit(f"gradient {place}", gradient, places[place]) if place < len(places) else None
+            fitted = fit_layout(f"gradient {place}", gradient, places[place]) if place < len(places) else None
             if fitted is None or fitted.shape != places[place].shape:
                 raise StateError(f"the saved gradients do not fit into {name}: parameter {place} is missing or has another shape")
             param = places[place]
-            if not write(param.grad, fitted):  # a CUDA graph or DDP's bucket may refer to the one that exists
-                param.grad = laid_out_like(param, fitted).to(param.device)
+            if not write_in_place(param.grad, fitted):  # a CUDA graph or DDP's bucket may refer to the one that exists
+                param.grad = match_strides(param, fitted).to(param.device)
 
 
-def _unsynced(ddp: DistributedDataParallel) -> bool:
+def _is_unsynced(ddp: DistributedDataParallel) -> bool:
     return not ddp.require_forward_param_sync

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from keepstep.frameworks.pytorch.wrappers import ddp_modules
+from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
 
 
 class BucketOrder:
@@ -22,7 +22,7 @@ class BucketOrder:
         self.ddp = ddp
         self.known: torch.Tensor | None = None
         self._recorded: dict[int, None] = {}
-        self._handles = [param.register_post_accumulate_grad_hook(self._recorder(i)) for i, param in enumerate(_trainable(ddp))]
+        self._handles = [param.register_post_accumulate_grad_hook(self._recorder(i)) for i, param in enumerate(_trainable_parameters(ddp))]
 
     def _recorder(self, index: int) -> Any:
         def record(param: torch.Tensor) -> None:
@@ -44,7 +44,7 @@ class BucketOrder:
 
     def replay(self, order: torch.Tensor) -> None:
         """Run a backward pass of zeros on all ranks, so that DDP builds the same buckets as before the restart."""
-        ddp, params = self.ddp, _trainable(self.ddp)
+        ddp, params = self.ddp, _trainable_parameters(self.ddp)
         self.set_order(order)
         with torch.enable_grad():
             total = torch.zeros((), device=params[0].device)
@@ -57,10 +57,10 @@ class BucketOrder:
             param.grad = None
 
 
-def bucket_orders(parts: dict[str, Any], earlier: dict[str, BucketOrder]) -> dict[str, BucketOrder]:
+def track_bucket_orders(parts: dict[str, Any], earlier: dict[str, BucketOrder]) -> dict[str, BucketOrder]:
     """Return the order of each DDP part that needs one, and reuse those in ``earlier`` whose module is unchanged."""
     found = {}
-    for name, ddp in ddp_modules(parts).items():
+    for name, ddp in find_ddp_modules(parts).items():
         if _needs_order(ddp):
             found[name] = earlier[name] if name in earlier and earlier[name].ddp is ddp else BucketOrder(ddp)
     return found
@@ -71,5 +71,5 @@ def _needs_order(ddp: DistributedDataParallel) -> bool:
     return ddp.process_group.size() > 2 and not ddp.find_unused_parameters and not ddp.static_graph
 
 
-def _trainable(ddp: DistributedDataParallel) -> list[torch.Tensor]:
+def _trainable_parameters(ddp: DistributedDataParallel) -> list[torch.Tensor]:
     return [param for param in ddp.module.parameters() if param.requires_grad]

@@ -13,13 +13,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from keepstep.frameworks.pytorch.state.flat_params import changed_copy
-from keepstep.frameworks.pytorch.state.placement import Places, placed
-from keepstep.frameworks.pytorch.state.sharded import laid_out_like, parameters
-from keepstep.frameworks.pytorch.wrappers import ACCELERATED, is_engine, uncompiled
+from keepstep.frameworks.pytorch.state.flat_params import find_changed_copy
+from keepstep.frameworks.pytorch.state.placement import DevicePlacement, restore_placement
+from keepstep.frameworks.pytorch.state.sharded import list_parameters, match_strides
+from keepstep.frameworks.pytorch.wrappers import ACCELERATED, is_engine, unwrap_compiled
 from keepstep.patches.deepspeed import ENGINE_STATE
-from keepstep.state.arrays import is_a
-from keepstep.state.in_place import write
+from keepstep.state.arrays import isinstance_by_name
+from keepstep.state.in_place import write_in_place
 from keepstep.state.shards import ENGINE
 from keepstep.state.tree import StateError
 
@@ -54,26 +54,28 @@ def is_replicated(engine: Any) -> bool:
     return engine.dp_world_size == dist.get_world_size() and not (engine.has_moe_layers or engine.zero_optimization_partition_weights())
 
 
-def engine_of(part: Any) -> Engine | None:
+def find_engine_state(part: Any) -> DeepSpeedState | None:
     """Return None unless the part is an engine that trains. Raises StateError."""
-    if not is_engine(engine := uncompiled(part)):
+    if not is_engine(engine := unwrap_compiled(part)):
         return None
     ENGINE_STATE.check(DeepSpeedEngine=engine)
-    return None if engine.basic_optimizer is None else Engine(engine)
+    return None if engine.basic_optimizer is None else DeepSpeedState(engine)
 
 
-def is_saved_by(engines: Mapping[str, Engine], part: Any) -> bool:
+def is_saved_by(engines: Mapping[str, DeepSpeedState], part: Any) -> bool:
     """Whether the part is an optimizer of these engines. Raises StateError if its engine is missing."""
-    inner = part.optimizer if is_a(part, ACCELERATED) else part
+    inner = part.optimizer if isinstance_by_name(part, ACCELERATED) else part
     if any(inner is each for engine in engines.values() for each in engine.optimizers):
         return True
     params = part.parameters() if isinstance(part, torch.nn.Module) and not engines else ()  # else it may be an earlier stage's model
-    if is_a(inner, WRAPPER) or any("get_full_hp_param" in vars(param) or vars(param).get("_z3_optimizer") for param in params):
+    if isinstance_by_name(inner, WRAPPER) or any(
+        "get_full_hp_param" in vars(param) or vars(param).get("_z3_optimizer") for param in params
+    ):
         raise StateError("DeepSpeed trains it, and keeps the real weights in its engine. Pass that engine: run.restore(model=engine)")
     return False
 
 
-class Passes:
+class ForwardPassWatch:
     """Watches the forward passes of an engine that record gradients. ``warning`` describes a change that a restart would lose."""
 
     def __init__(self, engine: Any) -> None:
@@ -92,11 +94,11 @@ class Passes:
         if self._compares and not self.warning and self._update != engine.global_steps:
             is_due = self._updates_seen <= CHECK_FIRST or engine.global_steps % CHECK_EVERY == 0
             self._update, self._updates_seen = engine.global_steps, self._updates_seen + 1
-            if is_due and (name := changed_copy(engine.module)):
+            if is_due and (name := find_changed_copy(engine.module)):
                 self.warning = CHANGED_COPY.format(name)
 
 
-class Engine:
+class DeepSpeedState:
     """``optimizers`` has all objects that a script may know as the engine's optimizer. Raises StateError."""
 
     def __init__(self, engine: Any) -> None:
@@ -108,10 +110,10 @@ class Engine:
         self._bases = [base for base in bases if base is not None]  # the second one serves a partial offload
         self.optimizers = [engine.optimizer, engine.basic_optimizer, *self._bases]
         self._layout = self._describe()
-        if is_a(self._bases[0], "deepspeed.ops.adam.DeepSpeedCPUAdam"):
+        if isinstance_by_name(self._bases[0], "deepspeed.ops.adam.DeepSpeedCPUAdam"):
             ENGINE_STATE.check(DeepSpeedCPUAdam=self._bases[0])
             self._bases[0].register_step_pre_hook(_forget_powers)
-        self.passes: Passes = vars(engine).get("keepstep_passes") or Passes(engine)
+        self.passes: ForwardPassWatch = vars(engine).get("keepstep_passes") or ForwardPassWatch(engine)
 
     def awaits_step(self) -> bool:
         """Whether no ``engine.step`` has followed the newest pass. A script may accumulate in this way, which the engine does not count."""
@@ -130,7 +132,7 @@ class Engine:
 
     def list_updated(self) -> list[torch.Tensor]:
         """Return the tensors that the optimizer updates. In stage 3, its groups are empty between updates."""
-        return getattr(self._wrapper, "fp32_partitioned_groups_flat", None) or parameters(self._bases[0])
+        return getattr(self._wrapper, "fp32_partitioned_groups_flat", None) or list_parameters(self._bases[0])
 
     def _tensors(self) -> dict[str, Any]:
         updated = self.list_updated()
@@ -162,7 +164,7 @@ class Engine:
         }
         return {ENGINE: self._tensors() | rest | {name: helper.state_dict() for name, helper in self._helpers().items()}}
 
-    def load(self, saved: dict[str, Any] | None, places: Places, device: torch.device) -> None:
+    def load(self, saved: dict[str, Any] | None, places: DevicePlacement, device: torch.device) -> None:
         """Restore the entry ``ENGINE``. Raises StateError, KeyError."""
         if saved is None:
             raise StateError("it was saved without a DeepSpeed engine. Export its weights, and load them before deepspeed.initialize")
@@ -170,12 +172,12 @@ class Engine:
             if saved["layout"][name] != now:
                 raise StateError(f"the {name} was {saved['layout'][name]}, but is now {now}. DeepSpeed's partitions need the same one")
         live = self._tensors()
-        state = placed({ENGINE: saved}, places, device, {ENGINE: live})[ENGINE]
-        if not all(write(*pair) for pair in zip(live["masters"], state["masters"], strict=True)):
+        state = restore_placement({ENGINE: saved}, places, device, {ENGINE: live})[ENGINE]
+        if not all(write_in_place(*pair) for pair in zip(live["masters"], state["masters"], strict=True)):
             raise StateError("DeepSpeed's master weights had another size or type. Keep the model and the precision")
         for base, entries, groups in zip(self._bases, state["moments"], state["groups"], strict=True):
             for param, entry in zip(self.list_updated(), entries, strict=True):
-                base.state[param] = {key: _beside(param, value) for key, value in entry.items()}
+                base.state[param] = {key: _move_to_parameter(param, value) for key, value in entry.items()}
             for group, values in zip(base.param_groups, groups, strict=True):
                 group.update(values)
         self._scale().update({name: value for name, value in state["scale"].items() if name in SCALE})
@@ -200,9 +202,9 @@ def _find_loss_scaler(wrapper: Any) -> Any:
     return getattr(wrapper, "loss_scaler", None) or getattr(wrapper, "loss_scale_config", wrapper)
 
 
-def _beside(param: torch.Tensor, value: Any) -> Any:
+def _move_to_parameter(param: torch.Tensor, value: Any) -> Any:
     """Move a moment to its parameter, because a retry may have turned offloading on or off."""
-    return laid_out_like(param, value.to(param.device)) if torch.is_tensor(value) and value.shape == param.shape else value
+    return match_strides(param, value.to(param.device)) if torch.is_tensor(value) and value.shape == param.shape else value
 
 
 def _forget_powers(optimizer: Any, *_: Any) -> None:

@@ -13,13 +13,13 @@ import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import FullyShardedDataParallel
 
-from keepstep.frameworks.pytorch.state.sharded import fit, node_of
+from keepstep.frameworks.pytorch.state.sharded import fit_layout, tensor_to_node
 from keepstep.patches.deepspeed import PARTITIONS
 from keepstep.patches.pytorch import FSDP
-from keepstep.state.arrays import is_a
-from keepstep.state.in_place import write
-from keepstep.state.saved_arrays import Reads, loaded
-from keepstep.state.shards import FLAT, is_flat, sharded
+from keepstep.state.arrays import isinstance_by_name
+from keepstep.state.in_place import write_in_place
+from keepstep.state.saved_arrays import ReadBatch, load_tree
+from keepstep.state.shards import FLAT, is_flat_node, make_sharded_node
 from keepstep.state.tree import StateError
 
 EXTRA = "_extra_state"
@@ -36,7 +36,7 @@ class FlatShard(NamedTuple):
 
     def node(self) -> dict[str, Any]:
         offset, placement = (None, "flat, in another layout") if self.start is None else ([self.start], "flat")
-        return {FLAT: list(self.shape), "data": sharded([math.prod(self.shape)], [placement], offset, self.local)}
+        return {FLAT: list(self.shape), "data": make_sharded_node([math.prod(self.shape)], [placement], offset, self.local)}
 
 
 def is_flattened(param: Any) -> bool:
@@ -67,7 +67,7 @@ class FlatModule:
             for owner, key, shard in _fsdp_shards(wrapper):
                 shards.setdefault(id(owner), {})[key] = shard
         found: dict[str, Any] = {}
-        for prefix, module in _named(self._module):
+        for prefix, module in _iter_named_modules(self._module):
             params = {key: _zero_shard(param) if hasattr(param, "ds_tensor") else param for key, param in module._parameters.items()}
             buffers = {key: buffer for key, buffer in module._buffers.items() if key not in module._non_persistent_buffers_set}
             own = params | shards.get(id(module), {}) | buffers
@@ -82,22 +82,22 @@ class FlatModule:
         return of_fsdp + [param.ds_tensor for param in self._partitioned]
 
     def state(self) -> dict[str, Any]:
-        return {key: value.node() if type(value) is FlatShard else node_of(value) for key, value in self.contents().items()}
+        return {key: value.node() if type(value) is FlatShard else tensor_to_node(value) for key, value in self.contents().items()}
 
     def load(self, state: dict[str, Any]) -> None:
         """Raises StateError naming the tensor."""
         self.drop_gathered()
-        live, modules = self.contents(), dict(_named(self._module))
+        live, modules = self.contents(), dict(_iter_named_modules(self._module))
         if different := live.keys() ^ state.keys():
             raise StateError(f"only one of them has {min(different)}")
-        with Reads() as reads:
+        with ReadBatch() as reads:
             for key, target in live.items():
-                if type(target) is FlatShard or is_flat(state[key]):
+                if type(target) is FlatShard or is_flat_node(state[key]):
                     reads.add(_matching_piece(key, state[key], target), target.local)
                 elif key.endswith(EXTRA):
-                    modules[key.removesuffix(EXTRA)].set_extra_state(loaded(state[key]))
+                    modules[key.removesuffix(EXTRA)].set_extra_state(load_tree(state[key]))
                 else:
-                    _load_whole(key, fit(key, state[key], target), target)
+                    _load_whole(key, fit_layout(key, state[key], target), target)
 
     def drop_gathered(self) -> None:
         """Free the whole parameters that an earlier forward pass has left. The next one would use them instead of the restored shards."""
@@ -110,14 +110,14 @@ class FlatModule:
             param.ds_secondary_tensor = None  # the copy of zero_hpz_partition_size
 
 
-def users_modules(name: str, root: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Module, frozenset[str]]]:
+def iter_user_modules(name: str, root: torch.nn.Module) -> Iterator[tuple[str, torch.nn.Module, frozenset[str]]]:
     """Yield the named modules except for FSDP's wrappers, each with the plain attributes that FSDP or DeepSpeed manages in it."""
     for key, module in root.named_modules(prefix=name):
         if not isinstance(module, FullyShardedDataParallel):
             fields = vars(module)
             # FSDP may turn a parameter into a plain attribute, which is a view of memory that it frees after each pass.
             views = {field for field, value in fields.items() if isinstance(value, torch.Tensor) and _is_flat_view(value)}
-            is_of_zero = "ds_id" in fields or is_a(module._parameters, ZERO_PARAMETERS)  # older versions set no ds_id
+            is_of_zero = "ds_id" in fields or isinstance_by_name(module._parameters, ZERO_PARAMETERS)  # older versions set no ds_id
             of_zero = OF_ZERO.union(field for field in fields if field.startswith("ds_")) if is_of_zero else frozenset()
             yield key, module, of_zero | views
 
@@ -133,13 +133,13 @@ def _has_shard(wrapper: Any) -> bool:
     return bool(wrapper._handle)
 
 
-def _named(module: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _iter_named_modules(module: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yield the modules with their prefixes in a ``state_dict``, which leaves out wrappers."""
     yield prefix, module
     for name, child in module._modules.items():
         if child is not None:
             is_wrapped = name == "_checkpoint_wrapped_module" or (isinstance(module, FullyShardedDataParallel) and child is module.module)
-            yield from _named(child, prefix if is_wrapped else f"{prefix}{name}.")
+            yield from _iter_named_modules(child, prefix if is_wrapped else f"{prefix}{name}.")
 
 
 def _fsdp_shards(wrapper: Any) -> Iterator[tuple[Any, str, FlatShard]]:
@@ -164,7 +164,7 @@ def _zero_shard(param: Any) -> FlatShard:
     return FlatShard(param.ds_shape, start if spans_job else None, padded[: param.ds_numel - start])
 
 
-def changed_copy(module: Any) -> str | None:
+def find_changed_copy(module: Any) -> str | None:
     """Name a parameter that ZeRO 3 keeps gathered between steps, and that differs from its shard. Waits for the device."""
     for name, param in module.named_parameters():
         if getattr(param, "ds_persist", False) and param.ds_status.name == "AVAILABLE":
@@ -176,7 +176,7 @@ def changed_copy(module: Any) -> str | None:
 
 
 def _matching_piece(key: str, saved: Any, live: Any) -> Any:
-    if is_flat(saved) and type(live) is FlatShard:
+    if is_flat_node(saved) and type(live) is FlatShard:
         offset, piece = saved["data"]["pieces"][0]
         form = saved[FLAT], offset and offset[0], piece.shape, piece.dtype
         if form == (list(live.shape), live.start, live.local.shape, live.local.dtype):
@@ -185,5 +185,5 @@ def _matching_piece(key: str, saved: Any, live: Any) -> Any:
 
 
 def _load_whole(key: str, value: torch.Tensor, target: torch.Tensor) -> None:
-    if not write(target, value.to(target.dtype)):  # mixed precision casts buffers in the first forward pass
+    if not write_in_place(target, value.to(target.dtype)):  # mixed precision casts buffers in the first forward pass
         raise StateError(f"{key} had the shape {list(value.shape)}, but now has {list(target.shape)}")

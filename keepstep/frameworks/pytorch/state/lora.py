@@ -9,30 +9,32 @@ from typing import Any
 
 import torch
 
-from keepstep.snapshot.checkpoints.lora import adapter_name_of
-from keepstep.state.arrays import is_a
+from keepstep.snapshot.checkpoints.lora import adapter_weight_name
+from keepstep.state.arrays import isinstance_by_name
 
 _WRAPPERS = re.compile(r"\b(?:_fsdp_wrapped_module|_checkpoint_wrapped_module|_orig_mod)\.")
 
 
-def lora_notes(parts: dict[str, Any]) -> dict[str, str]:
+def describe_lora_adapters(parts: dict[str, Any]) -> dict[str, str]:
     """Return a note for each part that has exactly one active LoRA adapter. It is one JSON text, which is cheap to save at each step."""
     notes = {}
     for name, part in parts.items() if "peft" in sys.modules else ():
-        models: list[Any] = [each for each in part.modules() if is_a(each, "peft.PeftModel")] if isinstance(part, torch.nn.Module) else []
+        models: list[Any] = (
+            [each for each in part.modules() if isinstance_by_name(each, "peft.PeftModel")] if isinstance(part, torch.nn.Module) else []
+        )
         adapters = [(model, adapter) for model in models for adapter in model.active_adapters]
-        if len(adapters) == 1 and (note := _note(*adapters[0])):
+        if len(adapters) == 1 and (note := _describe_adapter(*adapters[0])):
             notes[name] = json.dumps(note, default=lambda value: sorted(value) if isinstance(value, set) else str(value))
     return notes
 
 
-def _note(model: Any, adapter: str) -> dict[str, Any] | None:
+def _describe_adapter(model: Any, adapter: str) -> dict[str, Any] | None:
     if getattr(config := model.peft_config.get(adapter), "peft_type", None) != "LORA":
         return None
     resized = {id(param) for layer in _resized_embeddings(model.get_base_model()) for param in layer.parameters()}
     named = model.named_parameters(remove_duplicate=False)
     changed = [_WRAPPERS.sub("", name) for name, param in named if param.requires_grad or id(param) in resized]
-    return {"adapter": adapter, "config": config.to_dict(), "others": [name for name in changed if not adapter_name_of(name, adapter)]}
+    return {"adapter": adapter, "config": config.to_dict(), "others": [name for name in changed if not adapter_weight_name(name, adapter)]}
 
 
 def _resized_embeddings(model: Any) -> list[Any]:

@@ -8,14 +8,14 @@ from typing import Any
 import torch
 from torch.nn.parameter import is_lazy
 
-from keepstep.frameworks.pytorch.state.placement import Places, placed
+from keepstep.frameworks.pytorch.state.placement import DevicePlacement, restore_placement
 from keepstep.frameworks.pytorch.state.sharded import fit_module, read_into
 from keepstep.patches.pytorch import DIRECT_RESTORE
-from keepstep.state.arrays import span
-from keepstep.state.in_place import write
-from keepstep.state.saved_arrays import Reads, loaded
+from keepstep.state.arrays import memory_span
+from keepstep.state.in_place import write_in_place
+from keepstep.state.saved_arrays import ReadBatch, load_tree
 from keepstep.state.sequences import unpack_sequences
-from keepstep.state.shards import is_sharded, is_subclass
+from keepstep.state.shards import is_sharded_node, is_subclass_node
 
 _STATE_DICT = torch.nn.Module.state_dict
 
@@ -42,45 +42,47 @@ def weight_names(module: torch.nn.Module) -> frozenset[str]:
     """Return the keys of the module's state that are parameters or buffers. A wrapper may have renamed them."""
     weights = _spans(module)
     tensors = {key: value for key, value in module_state(module).items() if isinstance(value, torch.Tensor)}
-    return frozenset(key for key, tensor in tensors.items() if is_lazy(tensor) or span(tensor) in weights)
+    return frozenset(key for key, tensor in tensors.items() if is_lazy(tensor) or memory_span(tensor) in weights)
 
 
-def load_module(module: torch.nn.Module, state: dict[str, Any], places: Places, device: torch.device) -> None:
+def load_module(module: torch.nn.Module, state: dict[str, Any], places: DevicePlacement, device: torch.device) -> None:
     live, direct = _loadable_state(module), DIRECT_RESTORE.attempt(_find_direct_spans, module) or ()
-    with Reads() as reads:
-        known = (key for key in state if isinstance(live.get(key), torch.Tensor) and not is_lazy(live[key]) and span(live[key]) in direct)
+    with ReadBatch() as reads:
+        known = (
+            key for key in state if isinstance(live.get(key), torch.Tensor) and not is_lazy(live[key]) and memory_span(live[key]) in direct
+        )
         done = {key: live[key] for key in known if read_into(reads, key, state[key], live[key])}
     order, state = list(state), {key: value for key, value in state.items() if key not in done}
     weights = {key: value for key, value in state.items() if isinstance(live.get(key), torch.Tensor) and _is_node(value)}
-    others = placed({key: value for key, value in state.items() if key not in weights}, places, device)
-    fitted = unpack_sequences(loaded(fit_module(state | others, live))) | done
+    others = restore_placement({key: value for key, value in state.items() if key not in weights}, places, device)
+    fitted = unpack_sequences(load_tree(fit_module(state | others, live))) | done
     module.load_state_dict({key: fitted[key] for key in order})  # torch skips the copy of a tensor to itself
-    for key in filter(lambda key: is_subclass(state[key]), weights):
-        write(live[key], fitted[key])  # the subclass's own copy_ may round
+    for key in filter(lambda key: is_subclass_node(state[key]), weights):
+        write_in_place(live[key], fitted[key])  # the subclass's own copy_ may round
     _move_metrics(module)
 
 
 def _spans(module: torch.nn.Module) -> set[Any]:
-    return {span(tensor) for tensor in (*module.parameters(), *module.buffers()) if not is_lazy(tensor)}
+    return {memory_span(tensor) for tensor in (*module.parameters(), *module.buffers()) if not is_lazy(tensor)}
 
 
 def _find_direct_spans(module: torch.nn.Module) -> set[Any]:
     """Return the spans of the weights that may get their saved values before ``load_state_dict``."""
     DIRECT_RESTORE.check(Module=module)
-    return _spans(module) - _customized(module) - {None}
+    return _spans(module) - _find_custom_spans(module) - {None}
 
 
-def _customized(module: torch.nn.Module) -> set[Any]:
+def _find_custom_spans(module: torch.nn.Module) -> set[Any]:
     """Return the spans of the weights that other code than torch's may load. Such code may change them before it reads its argument."""
     hooks = (*module._load_state_dict_pre_hooks.values(), *module._load_state_dict_post_hooks.values())
     homes = [getattr(code, "__module__", None) or "" for code in (module.load_state_dict, module._load_from_state_dict, *hooks)]
     if all(home.startswith(("torch.nn.", "torch.distributed.")) for home in homes):
-        return {each for child in module.children() for each in _customized(child)}
+        return {each for child in module.children() for each in _find_custom_spans(child)}
     return _spans(module)
 
 
 def _is_node(value: Any) -> bool:
-    return is_sharded(value) or is_subclass(value)
+    return is_sharded_node(value) or is_subclass_node(value)
 
 
 def _move_metrics(module: torch.nn.Module) -> None:

@@ -15,23 +15,28 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer
 
-from keepstep.frameworks.pytorch.state.sharded import is_zero
+from keepstep.frameworks.pytorch.state.sharded import is_zero_optimizer
 from keepstep.frameworks.pytorch.state.tensor_subclasses import PLAIN
 from keepstep.frameworks.pytorch.state.unsharded import fsdp_groups
-from keepstep.snapshot.async_copy.mutation_guard import Owned
+from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
 from keepstep.state.arrays import inner_tensors
 
 
-class Ownership:
+class OptimizerTensorFinder:
     """It holds no tensor, because a script may replace any of them to free its memory."""
 
     def __init__(self) -> None:
         self._seen: tuple[list[int], list[int]] = ([], [])  # addresses, and the users of their storages
         self._aliased: frozenset[int] = frozenset()
 
-    def find(self, parameters: Iterable[torch.Tensor], parts: dict[str, Any], of_engines: Sequence[torch.Tensor] = ()) -> Owned | None:
-        """See ``Adapter.steady``. Only DeepSpeed has aliases of the tensors ``of_engines``, and ``update_hooks`` announces its writes."""
-        optimizers = [part.optim if is_zero(part) else part for part in parts.values() if isinstance(part, Optimizer)]
+    def find(
+        self, parameters: Iterable[torch.Tensor], parts: dict[str, Any], of_engines: Sequence[torch.Tensor] = ()
+    ) -> OptimizerTensors | None:
+        """See ``FrameworkAdapter.steady``.
+
+        Only DeepSpeed has aliases of the tensors ``of_engines``, and ``update_hooks`` announces its writes.
+        """
+        optimizers = [part.optim if is_zero_optimizer(part) else part for part in parts.values() if isinstance(part, Optimizer)]
         if not (optimizers or of_engines):
             return None
         entries = [entry for optimizer in optimizers for entry in getattr(optimizer, "state", {}).values() if isinstance(entry, dict)]
@@ -42,11 +47,11 @@ class Ownership:
             owners, tensors = [owner for owner, _ in pairs], [one for _, one in pairs]
         addresses = [tensor.data_ptr() for tensor in tensors]
         if not hasattr(torch._C, "_storage_Use_Count"):  # old builds for CPUs. Then any tensor may have an alias
-            return Owned(owners, tensors, addresses, frozenset(addresses)) if tensors else None
+            return OptimizerTensors(owners, tensors, addresses, frozenset(addresses)) if tensors else None
         seen = addresses, [torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) for tensor in tensors]
         if seen != self._seen:
-            self._seen, self._aliased = seen, _aliased(tensors, parts) - {tensor.data_ptr() for tensor in of_engines}
-        return Owned(owners, tensors, addresses, self._aliased) if tensors else None
+            self._seen, self._aliased = seen, _find_aliased(tensors, parts) - {tensor.data_ptr() for tensor in of_engines}
+        return OptimizerTensors(owners, tensors, addresses, self._aliased) if tensors else None
 
 
 def _plain_inside(value: Any) -> list[Any]:
@@ -56,7 +61,7 @@ def _plain_inside(value: Any) -> list[Any]:
     return [plain for inner in inner_tensors(value).values() for plain in _plain_inside(inner)] if is_wrapper else []
 
 
-def _aliased(tensors: list[Any], parts: dict[str, Any]) -> frozenset[int]:
+def _find_aliased(tensors: list[Any], parts: dict[str, Any]) -> frozenset[int]:
     """Return the addresses of the tensors that have an alias. Memory that torch cannot resize may belong to NumPy, a file or a process."""
     known = [*tensors, *_padded_shards(parts)]
     known += [tensor._base for tensor in known if type(tensor._base) in PLAIN]  # a view shares its version counter with its base

@@ -12,19 +12,19 @@ from typing import Any
 import torch
 from torch.nn.parameter import is_lazy
 
-from keepstep.frameworks.pytorch.wrappers import unwrap
+from keepstep.frameworks.pytorch.wrappers import unwrap_module
 
-Form = dict[str, dict[str, Any]]  # part -> item -> its size, or None if not known yet
+PartStructure = dict[str, dict[str, Any]]  # part -> item -> its size, or None if not known yet
 
 
-class Trainable:
+class RequiresGradTracker:
     """Parameters whose ``requires_grad`` changed since ``run.restore``."""
 
-    def __init__(self, parts: Mapping[str, Any], earlier: Trainable | None = None) -> None:
+    def __init__(self, parts: Mapping[str, Any], earlier: RequiresGradTracker | None = None) -> None:
         """``earlier`` has the original values from before other parts were passed to ``run.step``."""
         known = {id(param): before for initial in (earlier._initial if earlier else {}).values() for _, param, before in initial}
         self._initial: dict[str, list[tuple[str, torch.nn.Parameter, bool]]] = {
-            name: [(key, param, known.get(id(param), param.requires_grad)) for key, param in unwrap(part).named_parameters()]
+            name: [(key, param, known.get(id(param), param.requires_grad)) for key, param in unwrap_module(part).named_parameters()]
             for name, part in parts.items()
             if isinstance(part, torch.nn.Module)
         }
@@ -47,9 +47,9 @@ class Trainable:
                     param.requires_grad_(changed[key])
 
 
-def form_of_module(state: Mapping[str, Any]) -> dict[str, Any]:
+def module_structure(state: Mapping[str, Any]) -> dict[str, Any]:
     return {key: None if is_lazy(value) else tuple(getattr(value, "shape", ())) for key, value in state.items()}
 
 
-def form_of_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+def optimizer_structure(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     return {f"parameter group {i}": len(group["params"]) for i, group in enumerate(optimizer.param_groups)}

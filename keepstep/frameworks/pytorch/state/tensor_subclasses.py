@@ -14,20 +14,28 @@ from typing import Any
 import torch
 from torch.distributed._functional_collectives import AsyncCollectiveTensor
 
-from keepstep.frameworks.attributes.allowlist import Allowlist, find_object
+from keepstep.frameworks.attributes.allowlist import RestoreAllowlist, find_object
 from keepstep.frameworks.attributes.kinds import package_of
-from keepstep.frameworks.attributes.values import LOAD_ERRORS, Known, Loader, Node, NotAllowed, Saver, Unsaved
-from keepstep.frameworks.attributes.watches import Watcher
-from keepstep.state.arrays import inner_tensors, is_a
-from keepstep.state.model_files import Move, location
-from keepstep.state.saved_arrays import loaded
+from keepstep.frameworks.attributes.values import (
+    LOAD_ERRORS,
+    DisallowedValueError,
+    KnownObjects,
+    UnsavableValueError,
+    ValueLoader,
+    ValueNode,
+    ValueSaver,
+)
+from keepstep.frameworks.attributes.watches import WatchFactory
+from keepstep.state.arrays import inner_tensors, isinstance_by_name
+from keepstep.state.model_files import FolderRelocation, current_folders
+from keepstep.state.saved_arrays import load_tree
 from keepstep.state.shards import SUBCLASS
 from keepstep.state.tree import StateError
 
 PLAIN = frozenset({torch.Tensor, torch.nn.Parameter})
 
 
-def taken_apart(tensor: Any, whole: torch.Tensor, convert: Callable[[torch.Tensor], Any]) -> Any:
+def flatten_subclass(tensor: Any, whole: torch.Tensor, convert: Callable[[torch.Tensor], Any]) -> Any:
     """Return a node for a subclass, with ``convert`` of each tensor inside. Return ``convert(tensor)`` for any other tensor.
 
     ``whole`` is the DTensor of which it is a shard, or else the tensor itself. Raises StateError."""
@@ -38,46 +46,48 @@ def taken_apart(tensor: Any, whole: torch.Tensor, convert: Callable[[torch.Tenso
     kind, (names, settings) = type(tensor), tensor.__tensor_flatten__()
     try:
         if others := [name for name in names if name not in inner]:
-            raise Unsaved(getattr(tensor, others[0]))
+            raise UnsavableValueError(getattr(tensor, others[0]))
         saved = _save_settings(tensor, settings)
-    except Unsaved as error:
+    except UnsavableValueError as error:
         found = error.value if isinstance(error.value, type) else type(error.value)
         raise StateError(
             f"a {kind.__module__}.{kind.__qualname__} cannot be saved, because its __tensor_flatten__ returns a "
             f"{found.__qualname__}. Return only numbers, strings, data types, enums, and containers or dataclasses of those"
         ) from None
-    nodes = {name: taken_apart(each, whole if each.shape == tensor.shape else each, convert) for name, each in inner.items()}
+    nodes = {name: flatten_subclass(each, whole if each.shape == tensor.shape else each, convert) for name, each in inner.items()}
     form = {"shape": list(whole.shape), "stride": list(whole.stride()), "dtype": str(tensor.dtype).removeprefix("torch.")}
     return {SUBCLASS: [kind.__module__, kind.__qualname__], **form, "settings": saved, "inner": nodes}
 
 
-def _save_settings(tensor: Any, settings: Any) -> Node:
+def _save_settings(tensor: Any, settings: Any) -> ValueNode:
     kind: type = type(tensor)
     try:
-        return Saver(Known({}), _allowlist_of(kind)).save(settings, "")
-    except NotAllowed:  # only then, because it is slow
+        return ValueSaver(KnownObjects({}), _allowlist_of(kind)).save(settings, "")
+    except DisallowedValueError:  # only then, because it is slow
         allow_settings(tensor)
-        return Saver(Known({}), _allowlist_of(kind)).save(settings, "")
+        return ValueSaver(KnownObjects({}), _allowlist_of(kind)).save(settings, "")
 
 
 def allow_settings(tensor: Any) -> None:
     """Let saved state name the classes and functions in the settings of a tensor that the script has built."""
     kind: type = type(tensor)
     inner = inner_tensors(tensor)
-    if inner and not is_a(tensor, "torch.distributed.tensor.DTensor"):
-        Watcher(Known({}), _allowlist_of(kind)).watch(tensor.__tensor_flatten__()[1])
+    if inner and not isinstance_by_name(tensor, "torch.distributed.tensor.DTensor"):
+        WatchFactory(KnownObjects({}), _allowlist_of(kind)).watch(tensor.__tensor_flatten__()[1])
     for each in inner.values():
         allow_settings(each)
 
 
-def assembled(node: dict[str, Any], inner: dict[str, Any], shape: Sequence[int]) -> torch.Tensor:
+def unflatten_subclass(node: dict[str, Any], inner: dict[str, Any], shape: Sequence[int]) -> torch.Tensor:
     """Return the subclass of ``node`` around the tensors ``inner``. ``shape`` differs from the node's for a shard. Raises StateError."""
     name = ".".join(node[SUBCLASS])
     try:
         kind = find_object(node[SUBCLASS])
         if not (isinstance(kind, type) and issubclass(kind, torch.Tensor) and hasattr(kind, "__tensor_unflatten__")):
             raise StateError(f"it was saved as a {name}, which is not a tensor class with __tensor_unflatten__")
-        settings = Loader(Known({}), _allowlist_of(kind), Move(location())).load(loaded(node["settings"]), "")
+        settings = ValueLoader(KnownObjects({}), _allowlist_of(kind), FolderRelocation(current_folders())).load(
+            load_tree(node["settings"]), ""
+        )
     except LOAD_ERRORS as error:
         missing = node[SUBCLASS][0] if node[SUBCLASS][0] not in sys.modules else error
         raise StateError(f"it was saved as a {name}, which needs {missing}. Import that before run.restore") from error
@@ -88,7 +98,7 @@ def assembled(node: dict[str, Any], inner: dict[str, Any], shape: Sequence[int])
     return made
 
 
-class _SettingsAllowlist(Allowlist):
+class _SettingsAllowlist(RestoreAllowlist):
     """Also has the dataclasses and named tuples of a tensor's package. Its code may take them as arguments and never name them."""
 
     def may_build(self, kind: Any) -> bool:
@@ -97,7 +107,7 @@ class _SettingsAllowlist(Allowlist):
 
 
 @cache
-def _allowlist_of(kind: type) -> Allowlist:
+def _allowlist_of(kind: type) -> RestoreAllowlist:
     allowlist = _SettingsAllowlist({package_of(kind)} - {"torch"})  # torch has classes that compile and run code
     allowlist.add_type(kind)
     return allowlist

@@ -35,7 +35,7 @@ def check_fully_shard(model: Any) -> None:
         FULLY_SHARD.check(FSDPParam=group.fsdp_params[0])
 
 
-def reshard() -> None:
+def reshard_models() -> None:
     """Free the gathered weights of those models, without a collective."""
     for module in _read:
         module.reshard()
@@ -57,7 +57,7 @@ def is_sharded_over_all(parts: dict[str, Any]) -> bool:
     return bool(sizes) and dist.get_world_size() in sizes
 
 
-def unreduced(modules: Sequence[Any]) -> Iterator[Any]:
+def find_unreduced_params(modules: Sequence[Any]) -> Iterator[Any]:
     """Yield the parameters with an unreduced gradient, as an optimizer knows them. Raises StateError.
 
     We look at the gradients, because a context manager like ``no_sync`` has reset its switch by the time of ``run.step``."""

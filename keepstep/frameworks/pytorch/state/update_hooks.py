@@ -12,35 +12,37 @@ import torch
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from keepstep.frameworks.base import Gate
+from keepstep.frameworks.base import CopyGate
 from keepstep.frameworks.pytorch.state.flat_params import is_flattened
 from keepstep.patches.deepspeed import ENGINE_UPDATES
 from keepstep.patches.pytorch import BACKGROUND_COPIES
 
 
-def announce_updates(gate: Gate) -> contextlib.ExitStack | None:
-    """See ``Adapter.announce``."""
+def announce_updates(gate: CopyGate) -> contextlib.ExitStack | None:
+    """See ``FrameworkAdapter.announce``."""
     with contextlib.ExitStack() as hooks:
         BACKGROUND_COPIES.attempt(lambda: [hooks.enter_context(hook) for hook in _install_hooks(gate)])
         return hooks.pop_all() if BACKGROUND_COPIES.is_on else None
 
 
-def _install_hooks(gate: Gate) -> Iterator[Any]:
+def _install_hooks(gate: CopyGate) -> Iterator[Any]:
     """Install the hooks one by one, and yield a context that removes each."""
     BACKGROUND_COPIES.check(torch=torch)
     before_change = torch.compiler.disable(gate.before_change)
-    changing, freeing = partial(_preceded, before_change), partial(_freeing, gate)
+    changing, freeing = partial(_prepend_call, before_change), partial(_guard_freeing_method, gate)
     yield register_optimizer_step_pre_hook(_update_hook(before_change))
     yield BACKGROUND_COPIES.decorate(torch.nn.Module, load_state_dict=changing)
     if engine := getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None):
         ENGINE_UPDATES.check(DeepSpeedEngine=engine)
         yield ENGINE_UPDATES.decorate(engine, _take_model_step=changing)  # it changes some moments before its optimizer's step
     # Version counters miss writes through these aliases.
-    aliases = {name: _Method(name, torch.compiler.disable(partial(_before_use, gate))) for name in ("numpy", "__dlpack__")}
-    yield BACKGROUND_COPIES.replace(torch.Tensor, data=_Property("data", torch.compiler.disable(partial(_before_data, gate))), **aliases)
-    yield BACKGROUND_COPIES.decorate(DTensor, to_local=partial(_unwrapping, gate))
+    aliases = {name: _GuardedMethod(name, torch.compiler.disable(partial(_before_use, gate))) for name in ("numpy", "__dlpack__")}
+    yield BACKGROUND_COPIES.replace(
+        torch.Tensor, data=_GuardedProperty("data", torch.compiler.disable(partial(_before_data, gate))), **aliases
+    )
+    yield BACKGROUND_COPIES.decorate(DTensor, to_local=partial(_guard_to_local, gate))
     for graph in filter(None, (torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", None))):  # it may hold an update, and runs no hook
-        yield BACKGROUND_COPIES.decorate(graph, replay=changing, capture_begin=partial(_preceded, gate.before_capture))
+        yield BACKGROUND_COPIES.decorate(graph, replay=changing, capture_begin=partial(_prepend_call, gate.before_capture))
     yield BACKGROUND_COPIES.decorate(torch.UntypedStorage, resize_=freeing, _share_fd_cpu_=freeing, _share_filename_cpu_=freeing)
     yield BACKGROUND_COPIES.decorate(torch.Tensor, resize_=freeing, resize_as_=freeing)
 
@@ -84,7 +86,7 @@ def _is_fullgraph() -> bool:
     return bool(InstructionTranslator.current_tx().one_graph)
 
 
-class _Method:
+class _GuardedMethod:
     """Calls ``before`` with each tensor whose attribute ``name`` is used.
 
     ``torch.Tensor`` itself still gives the original, because subclasses look that up in their tables."""
@@ -105,13 +107,13 @@ class _Method:
         return hash(self._original)
 
 
-class _Property(_Method):
+class _GuardedProperty(_GuardedMethod):
     def __set__(self, tensor: Any, value: Any) -> None:
         self._before(tensor)
         self._original.__set__(tensor, value)
 
 
-def _before_data(gate: Gate, tensor: Any) -> None:
+def _before_data(gate: CopyGate, tensor: Any) -> None:
     if is_flattened(tensor):  # each forward pass would wait. Its shard has aliases, so a write shows in its sum
         return
     if isinstance(tensor, torch.nn.Parameter | DTensor):  # this may be an update, for which only its stream has to wait
@@ -120,7 +122,7 @@ def _before_data(gate: Gate, tensor: Any) -> None:
         _before_use(gate, tensor)
 
 
-def _before_use(gate: Gate, owner: Any) -> None:
+def _before_use(gate: CopyGate, owner: Any) -> None:
     """Wait if a copy reads the memory of this tensor or storage."""
     with contextlib.suppress(RuntimeError), torch._C.DisableTorchFunction():  # it may have no memory of its own
         storage = owner if isinstance(owner, torch.UntypedStorage) else owner.untyped_storage()
@@ -128,7 +130,7 @@ def _before_use(gate: Gate, owner: Any) -> None:
             gate.before_use(storage.data_ptr(), storage.data_ptr() + size)
 
 
-def _preceded(first: Callable[[], None], function: Any) -> Any:
+def _prepend_call(first: Callable[[], None], function: Any) -> Any:
     """Return a version of ``function`` that calls ``first`` before it."""
 
     @wraps(function)
@@ -139,7 +141,7 @@ def _preceded(first: Callable[[], None], function: Any) -> Any:
     return call
 
 
-def _freeing(gate: Gate, method: Any) -> Any:
+def _guard_freeing_method(gate: CopyGate, method: Any) -> Any:
     """Wrap a method of a tensor or a storage that may free its memory."""
 
     @wraps(method)
@@ -151,7 +153,7 @@ def _freeing(gate: Gate, method: Any) -> Any:
     return call
 
 
-def _unwrapping(gate: Gate, to_local: Any) -> Any:
+def _guard_to_local(gate: CopyGate, to_local: Any) -> Any:
     """Wrap ``DTensor.to_local``. The shard of a detached DTensor, as in a ``state_dict``, has a version counter of its own."""
 
     @wraps(to_local)

@@ -7,13 +7,13 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine, bindparam, delete, insert, select, update
 
-from orchestrator.adapters.db.engine import reading, writing
+from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.revocation import forget_expired, lock_creator, revoke_beyond_role, revoke_tokens
-from orchestrator.adapters.db.results import named
-from orchestrator.adapters.db.rows import clean, fields, row
+from orchestrator.adapters.db.results import name_columns
+from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_column
 from orchestrator.adapters.db.statements import insert_new
 from orchestrator.adapters.db.tables import OWNERS, PROJECTS, STORED_ITEMS, TOKENS, USERS
-from orchestrator.core.access.permissions import ALL_PROJECTS, Permission, Token, User, UserRole
+from orchestrator.core.access.permissions import ALL_PROJECTS, Permission, TokenRecord, UserRecord, UserRole
 from orchestrator.core.model.projects import Project
 
 _TOKEN = [column for column in TOKENS.columns if column.name != "sha256"]
@@ -21,82 +21,82 @@ _WITH_USER = select(*_TOKEN, USERS).join(USERS, USERS.c.name == TOKENS.c.user)
 _BY = {name: _WITH_USER.where(TOKENS.c[name] == bindparam("given")) for name in ("id", "sha256")}
 
 
-class SqlPeople:
+class SqlAccounts:
     """Every method is one transaction. Thread-safe. Raises Unavailable. Methods that end tokens return like ``revoke_tokens``."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def users(self) -> list[User]:
-        with reading(self._engine) as connection:
+    def users(self) -> list[UserRecord]:
+        with read_transaction(self._engine) as connection:
             return [_user(found) for found in connection.execute(select(USERS).order_by(USERS.c.name))]
 
-    def user(self, name: str) -> User | None:
-        with reading(self._engine) as connection:
-            found = connection.execute(select(USERS).where(USERS.c.name == clean(name))).first()
+    def user(self, name: str) -> UserRecord | None:
+        with read_transaction(self._engine) as connection:
+            found = connection.execute(select(USERS).where(USERS.c.name == escape_column(name))).first()
         return None if found is None else _user(found)
 
-    def add_user(self, user: User, token: Token, sha256: str) -> bool:
+    def add_user(self, user: UserRecord, token: TokenRecord, sha256: str) -> bool:
         """Add a user with a first token, and any of their projects that is new. Return False if the name is taken."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             lock_creator(connection, token.created_with, Permission.ADMINISTER)
-            if not insert_new(connection, USERS, [row(USERS, user)], ("name",)):
+            if not insert_new(connection, USERS, [encode_row(USERS, user)], ("name",)):
                 return False
             _add_projects(connection, user)
-            connection.execute(insert(TOKENS), row(TOKENS, token) | {"sha256": sha256})
+            connection.execute(insert(TOKENS), encode_row(TOKENS, token) | {"sha256": sha256})
         return True
 
-    def save_user(self, user: User, token_id: str | None) -> list[str]:
+    def save_user(self, user: UserRecord, token_id: str | None) -> list[str]:
         """Change a user, and end what only their old role could create. Raises Forbidden unless ``token_id`` is still an admin's."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             lock_creator(connection, token_id, Permission.ADMINISTER)
             _add_projects(connection, user)
-            connection.execute(update(USERS).where(USERS.c.name == user.name), row(USERS, user, ("role", "projects")))
+            connection.execute(update(USERS).where(USERS.c.name == user.name), encode_row(USERS, user, ("role", "projects")))
             return revoke_beyond_role(connection, user)
 
     def remove_user(self, name: str) -> list[str]:
         """Remove a user with all tokens. A later user of that name does not inherit their uploads."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             connection.execute(delete(OWNERS).where(OWNERS.c.owner.in_([f"user:{name}", f"sender:{name}"])))
             connection.execute(delete(STORED_ITEMS).where(STORED_ITEMS.c.user == name))
             ended = revoke_tokens(connection, TOKENS.c.user == name)
             connection.execute(delete(USERS).where(USERS.c.name == name))
         return ended
 
-    def tokens(self, user: str | None) -> list[Token]:
+    def tokens(self, user: str | None) -> list[TokenRecord]:
         """Return the tokens of a user, or (None) of all, oldest first."""
         query = select(*_TOKEN).where(*([] if user is None else [TOKENS.c.user == user])).order_by(TOKENS.c.created_at, TOKENS.c.id)
-        with reading(self._engine) as connection:
-            return [Token(**found) for found in connection.execute(query).mappings()]
+        with read_transaction(self._engine) as connection:
+            return [TokenRecord(**found) for found in connection.execute(query).mappings()]
 
-    def add_token(self, token: Token, sha256: str, expired_before: float, needs: Permission = Permission.VIEW) -> None:
+    def add_token(self, token: TokenRecord, sha256: str, expired_before: float, needs: Permission = Permission.VIEW) -> None:
         """Add a token, and forget those that expired long ago. Raises Forbidden if its creator has lost the permission ``needs``."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             lock_creator(connection, token.created_with, needs)
             forget_expired(connection, expired_before)
-            connection.execute(insert(TOKENS), row(TOKENS, token) | {"sha256": sha256})
+            connection.execute(insert(TOKENS), encode_row(TOKENS, token) | {"sha256": sha256})
 
     def remove_token(self, token_id: str) -> list[str]:
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             return revoke_tokens(connection, TOKENS.c.id == token_id)
 
-    def find_token(self, by: str, given: str) -> tuple[Token, User] | None:
+    def find_token(self, by: str, given: str) -> tuple[TokenRecord, UserRecord] | None:
         """Return the token with this ``id`` or ``sha256``, even if it has expired, and its user."""
-        with reading(self._engine) as connection:
-            found = connection.execute(_BY[by], {"given": clean(given)}).first()
+        with read_transaction(self._engine) as connection:
+            found = connection.execute(_BY[by], {"given": escape_column(given)}).first()
         if found is None:
             return None
-        return Token(**{column.name: item for column, item in zip(_TOKEN, found, strict=False)}), _user(found[len(_TOKEN) :])
+        return TokenRecord(**{column.name: item for column, item in zip(_TOKEN, found, strict=False)}), _user(found[len(_TOKEN) :])
 
     def note_use(self, token_id: str, now: float) -> None:
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             connection.execute(update(TOKENS).where(TOKENS.c.id == token_id).values(last_used_at=now))
 
 
-def _user(columns: Sequence[Any]) -> User:
-    found = fields(USERS, named(USERS, columns))
-    return User(found["name"], UserRole(found["role"]), tuple(found["projects"]), found["created_at"])
+def _user(columns: Sequence[Any]) -> UserRecord:
+    found = decode_columns(USERS, name_columns(USERS, columns))
+    return UserRecord(found["name"], UserRole(found["role"]), tuple(found["projects"]), found["created_at"])
 
 
-def _add_projects(connection: Connection, user: User) -> None:
-    insert_new(connection, PROJECTS, [row(PROJECTS, Project(name)) for name in user.projects if name != ALL_PROJECTS], ("name",))
+def _add_projects(connection: Connection, user: UserRecord) -> None:
+    insert_new(connection, PROJECTS, [encode_row(PROJECTS, Project(name)) for name in user.projects if name != ALL_PROJECTS], ("name",))

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping
 from sqlalchemy import Connection, Engine, insert, select, update
 
 from orchestrator.adapters.db import cursors
-from orchestrator.adapters.db.engine import reading, writing
-from orchestrator.adapters.db.rows import clean, row
+from orchestrator.adapters.db.engine import read_transaction, write_transaction
+from orchestrator.adapters.db.rows import encode_row, escape_column
 from orchestrator.adapters.db.tables import AUDIT
-from orchestrator.core.access.permissions import AuditEntry
+from orchestrator.core.access.permissions import AuditRecord
 
 _ADD = insert(AUDIT).returning(AUDIT.c.id)
 
@@ -21,28 +21,30 @@ class SqlAudit:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def add(self, entry: AuditEntry) -> int:
+    def add(self, entry: AuditRecord) -> int:
         """Return the id of the new entry."""
-        with writing(self._engine) as connection:
-            return int(connection.execute(_ADD, row(AUDIT, entry)).scalar_one())
+        with write_transaction(self._engine) as connection:
+            return int(connection.execute(_ADD, encode_row(AUDIT, entry)).scalar_one())
 
     def finish(self, entry_id: int, status: int, facts: Mapping[str, str]) -> None:
-        with writing(self._engine) as connection:
-            connection.execute(update(AUDIT).where(AUDIT.c.id == entry_id), {"status": status, **{k: clean(v) for k, v in facts.items()}})
+        with write_transaction(self._engine) as connection:
+            connection.execute(
+                update(AUDIT).where(AUDIT.c.id == entry_id), {"status": status, **{k: escape_column(v) for k, v in facts.items()}}
+            )
 
-    def page(self, filters: Mapping[str, str], since: float | None, limit: int, after: str | None) -> tuple[list[AuditEntry], str | None]:
+    def page(self, filters: Mapping[str, str], since: float | None, limit: int, after: str | None) -> tuple[list[AuditRecord], str | None]:
         """Return entries with these values, newest first, and the next cursor. Raises BadCursor."""
-        query = select(AUDIT).filter_by(**{name: clean(wanted) for name, wanted in filters.items()})
+        query = select(AUDIT).filter_by(**{name: escape_column(wanted) for name, wanted in filters.items()})
         if since is not None:
             query = query.where(AUDIT.c.at >= since)
         if after is not None:
-            query = query.where(AUDIT.c.id < cursors.decode("audit", after, (int,))[0])
-        with reading(self._engine) as connection:
-            found = [AuditEntry(**entry) for entry in connection.execute(query.order_by(AUDIT.c.id.desc()).limit(limit + 1)).mappings()]
-        return found[:limit], cursors.encode("audit", (found[limit - 1].id or 0,)) if len(found) > limit else None
+            query = query.where(AUDIT.c.id < cursors.decode_cursor("audit", after, (int,))[0])
+        with read_transaction(self._engine) as connection:
+            found = [AuditRecord(**entry) for entry in connection.execute(query.order_by(AUDIT.c.id.desc()).limit(limit + 1)).mappings()]
+        return found[:limit], cursors.encode_cursor("audit", (found[limit - 1].id or 0,)) if len(found) > limit else None
 
 
-def add_entries(connection: Connection, entries: Iterable[AuditEntry]) -> None:
+def add_entries(connection: Connection, entries: Iterable[AuditRecord]) -> None:
     """Record KeepStep's own changes, in the transaction that makes them."""
-    if rows := [row(AUDIT, entry) for entry in entries]:
+    if rows := [encode_row(AUDIT, entry) for entry in entries]:
         connection.execute(insert(AUDIT), rows)

@@ -8,21 +8,21 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection, Engine, case, func, insert, select, update
 
-from orchestrator.adapters.db.engine import reading
+from orchestrator.adapters.db.engine import read_transaction
 from orchestrator.adapters.db.tables import CAPACITY, PERIODS
-from orchestrator.core.ledger.idle_gpus import Capacity, Hours, Labels
+from orchestrator.core.ledger.idle_gpus import CapacityByHour, GpuCapacity, LabelPairs
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.nodes.records import DAY
 
-_AMOUNTS = tuple(vars(Capacity()))
+_AMOUNTS = tuple(vars(GpuCapacity()))
 
 
 class CapacitySum(NamedTuple):
     """The hours of one day with the same labels and prices. ``start``: of the first."""
 
     start: float
-    labels: Labels
-    seconds: Capacity
+    labels: LabelPairs
+    seconds: GpuCapacity
 
 
 class SqlCapacity:
@@ -38,18 +38,18 @@ class SqlCapacity:
         query = query.where(start >= since, start < until).group_by(CAPACITY.c.day, CAPACITY.c.labels).order_by(func.min(start))
         if price_changes:
             query = query.group_by(case(*((start < at, number) for number, at in enumerate(sorted(price_changes)))))
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             found = connection.execute(query).all()
-        return [CapacitySum(at, tuple(json.loads(labels).items()), Capacity(*amounts)) for at, labels, *amounts in found]
+        return [CapacitySum(at, tuple(json.loads(labels).items()), GpuCapacity(*amounts)) for at, labels, *amounts in found]
 
     def first_record(self) -> float | None:
         """Return the start of the first hour with a record of capacity or of a job, in Unix seconds."""
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             starts = [connection.execute(select(func.min(table.c.start))).scalar() for table in (CAPACITY, PERIODS)]
         return min((start // HOUR * HOUR for start in starts if start is not None), default=None)
 
 
-def add_hours(connection: Connection, hours: Hours) -> None:
+def add_hours(connection: Connection, hours: CapacityByHour) -> None:
     """Only the leading server calls this, so no other can insert the same row."""
     for (start, labels), seconds in hours.items():
         key = {"start": start, "labels": json.dumps(dict(labels))}

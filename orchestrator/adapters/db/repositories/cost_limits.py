@@ -8,19 +8,19 @@ from typing import TypeVar
 
 from sqlalchemy import Engine, update
 
-from orchestrator.adapters.db.engine import writing
-from orchestrator.adapters.db.repositories.leases import guard
-from orchestrator.adapters.db.repositories.notifications import add_notices
-from orchestrator.adapters.db.rows import row
+from orchestrator.adapters.db.engine import write_transaction
+from orchestrator.adapters.db.repositories.leases import guard_lease
+from orchestrator.adapters.db.repositories.notifications import add_notifications
+from orchestrator.adapters.db.rows import encode_row
 from orchestrator.adapters.db.statements import insert_events
 from orchestrator.adapters.db.tables import JOBS, PROJECTS
-from orchestrator.adapters.db.wakeups import notify
+from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.core.model.cost_limits import CostLimit
-from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.projects import Project
-from orchestrator.core.notifications.messages import Notice
+from orchestrator.core.notifications.messages import Notification
 
-Owner = TypeVar("Owner", Job, Project)
+OwnerT = TypeVar("OwnerT", Job, Project)
 
 
 class SqlCostLimits:
@@ -30,19 +30,24 @@ class SqlCostLimits:
         self._engine = engine
 
     def save(
-        self, owner: Owner, limit: CostLimit | None, events: Sequence[Event], notices: Sequence[Notice] = (), fence: int | None = None
-    ) -> Owner | None:
+        self,
+        owner: OwnerT,
+        limit: CostLimit | None,
+        events: Sequence[JobEvent],
+        notices: Sequence[Notification] = (),
+        fence: int | None = None,
+    ) -> OwnerT | None:
         """Return the owner with its new limit; None if its limit has changed since it was read. Raises LeaseLost."""
         table, same = (JOBS, JOBS.c.id == owner.id) if isinstance(owner, Job) else (PROJECTS, PROJECTS.c.name == owner.name)
         changed = replace(owner, cost_limit=limit)
-        old, new = (row(table, each, ["cost_limit"])["cost_limit"] for each in (owner, changed))
-        with writing(self._engine) as connection:
+        old, new = (encode_row(table, each, ["cost_limit"])["cost_limit"] for each in (owner, changed))
+        with write_transaction(self._engine) as connection:
             if fence is not None:
-                guard(connection, fence)
+                guard_lease(connection, fence)
             if not connection.execute(update(table).where(same, table.c.cost_limit == old).values(cost_limit=new)).rowcount:
                 return None
             if isinstance(owner, Job):
                 insert_events(connection, owner, events)
-            add_notices(connection, notices)
-            notify(connection)
+            add_notifications(connection, notices)
+            wake_servers(connection)
         return changed

@@ -1,6 +1,6 @@
 """The reconciler's lease: one row that says which server leads.
 
-``guard`` checks the lease inside a transaction. No server can take the lease until that transaction ends; renewals still work.
+``guard_lease`` checks the lease inside a transaction. No server can take the lease until that transaction ends; renewals still work.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from dataclasses import replace
 from sqlalchemy import URL, Connection, Engine, case, exists, null, select, update
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.db.engine import reading, sqlite_path, writing
+from orchestrator.adapters.db.engine import read_transaction, sqlite_path, write_transaction
 from orchestrator.adapters.db.tables import ATTEMPTS, LEASES
-from orchestrator.core.lease import Lease
+from orchestrator.core.lease import LeaderLease
 from orchestrator.core.model.states import AttemptState
 from orchestrator.errors import LeaseLost
 from workers.system.private_files import lock_file
@@ -27,21 +27,21 @@ _NEWEST = select(LEASES.c.fence).where(_MINE).with_for_update(read=True, key_sha
 
 
 class SqlLeases:
-    """Implements orchestrator.ports.Leases."""
+    """Implements orchestrator.ports.LeaseStore."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def lease(self) -> Lease:
-        with reading(self._engine) as connection:
-            return Lease(*connection.execute(_LEASE).one())
+    def lease(self) -> LeaderLease:
+        with read_transaction(self._engine) as connection:
+            return LeaderLease(*connection.execute(_LEASE).one())
 
-    def take(self, known: Lease, holder: str, cluster: str) -> Lease | None:
+    def take(self, known: LeaderLease, holder: str, cluster: str) -> LeaderLease | None:
         """Take the lease with the next fence. None if it has changed since it was read as ``known``."""
         taken = replace(known, fence=known.fence + 1, holder=holder, cluster=cluster, beats=known.beats + 1, passed_at=None)
         return taken if self._replace(known, taken) else None
 
-    def renew(self, lease: Lease, passed_at: float | None) -> Lease | None:
+    def renew(self, lease: LeaderLease, passed_at: float | None) -> LeaderLease | None:
         """Return the renewed lease. None if another server took it."""
         renewed = replace(lease, beats=lease.beats + 1, passed_at=passed_at)
         return renewed if self._replace(lease, renewed, any_beat=True) else None
@@ -50,38 +50,38 @@ class SqlLeases:
         may_run = exists().where(ATTEMPTS.c.state.in_(_MAY_RUN))
         cluster = null() if cluster_gone else case((may_run, LEASES.c.cluster), else_=null())
         released = {"holder": None, "cluster": cluster, "beats": LEASES.c.beats + 1}
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             connection.execute(update(LEASES).where(_MINE, LEASES.c.fence == fence).values(released))
 
     def reset(self, at_least: int) -> int:
         """Free the lease of a database that no server uses, and raise its fence. Return the fence. The cluster stays."""
         fence = max(self.lease().fence, at_least)
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             connection.execute(update(LEASES).where(_MINE).values(fence=fence, holder=None, passed_at=None))
         return fence
 
-    def _replace(self, before: Lease, after: Lease, *, any_beat: bool = False) -> bool:
+    def _replace(self, before: LeaderLease, after: LeaderLease, *, any_beat: bool = False) -> bool:
         unchanged = [_MINE, LEASES.c.fence == before.fence] + ([] if any_beat else [LEASES.c.beats == before.beats])
         values = {"holder": after.holder, "cluster": after.cluster, "beats": after.beats, "passed_at": after.passed_at}
         if after.fence != before.fence:  # PostgreSQL locks the key for any assignment, even of the same value
             values["fence"] = after.fence
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             return connection.execute(update(LEASES).where(*unchanged).values(values)).rowcount == 1
 
 
-def guard(connection: Connection, fence: int) -> None:
+def guard_lease(connection: Connection, fence: int) -> None:
     """Keep other servers from taking the lease until the transaction ends. Raises LeaseLost if ``fence`` is no longer the newest."""
     newest = connection.execute(_NEWEST).scalar_one()
     if newest != fence:
         raise LeaseLost(f"another server took over: its lease is {newest}, this server's was {fence}")
 
 
-class OtherServer(SettingsError):
+class DatabaseInUseError(SettingsError):
     """Another server uses this SQLite file."""
 
 
 @contextmanager
-def only_server(url: str | URL) -> Iterator[bool]:
+def lock_sqlite_file(url: str | URL) -> Iterator[bool]:
     """Reserve a SQLite file for this server and yield True; yield False for other databases. Raises OtherServer if it is in use."""
     if (path := sqlite_path(url)) is None:
         yield False
@@ -90,7 +90,7 @@ def only_server(url: str | URL) -> Iterator[bool]:
     # Lock a separate file: closing any descriptor of the database would drop SQLite's own locks.
     with lock_file(path.with_name(f"{path.name}.lock")) as locked:
         if not locked:
-            raise OtherServer(
+            raise DatabaseInUseError(
                 f"database_url: another server already uses {path}, and SQLite supports only one; "
                 "to run several servers, set KEEPSTEP_DATABASE_URL to a PostgreSQL database"
             )

@@ -9,16 +9,16 @@ from typing import Any
 from pydantic import TypeAdapter
 from sqlalchemy import Connection, Double, Engine, case, delete, func, insert, literal, literal_column, null, select, union_all
 
-from orchestrator.adapters.db.engine import reading
-from orchestrator.adapters.db.results import readable, select_without
-from orchestrator.adapters.db.rows import clean, row
+from orchestrator.adapters.db.engine import read_transaction
+from orchestrator.adapters.db.results import decode_readable_rows, select_without
+from orchestrator.adapters.db.rows import encode_row, escape_column
 from orchestrator.adapters.db.statements import upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, LABELS, PAST_LABELS, PERIODS
-from orchestrator.core.actions import JobStep
-from orchestrator.core.ledger.booking import HOLDING, book_late
-from orchestrator.core.ledger.totals import Entry, Selection
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.ledger.booking import HOLDING, book_late_timesheet
+from orchestrator.core.ledger.totals import LedgerEntry, LedgerQuery
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.periods import HOUR, Buckets, Period, Share, write_off
+from orchestrator.core.model.periods import HOUR, BucketAmounts, HardwareShare, LedgerPeriod, write_off_steps
 from orchestrator.core.model.states import ACTIVE
 from orchestrator.core.nodes.records import DAY
 from workers.contract.messages import FailureClass
@@ -27,7 +27,7 @@ from workers.contract.timesheet import TIMED_BUCKETS
 TINY_STEPS = 1e-6  # above the rounding error of steps that are spread over periods
 _USER_KEY = "@user"  # keeps the submitter of a deleted job among its past labels; no label can have this name
 _USERS = select(JOBS.c.id.label("job_id"), literal(_USER_KEY).label("key"), JOBS.c.user.label("value")).where(JOBS.c.user != "")
-_SHARES = TypeAdapter(tuple[Share, ...])
+_SHARES = TypeAdapter(tuple[HardwareShare, ...])
 _KEYS = {
     "job": case((PERIODS.c.member_of == literal_column("''"), PERIODS.c.job_id), else_=PERIODS.c.member_of),
     "member": PERIODS.c.job_id,
@@ -46,13 +46,13 @@ class SqlLedger:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def entries(self, selection: Selection, price_changes: Collection[float]) -> list[Entry]:
+    def entries(self, selection: LedgerQuery, price_changes: Collection[float]) -> list[LedgerEntry]:
         """Sum up the selected periods. No sum reaches across one of ``price_changes`` (Unix seconds)."""
         kind, _, label = (selection.group_by or "").partition(":")
         source: Any = PERIODS
         key: Any = _KEYS.get(kind)
         if label:
-            labels = union_all(*(select(table).where(table.c.key == clean(label)) for table in (LABELS, PAST_LABELS))).subquery()
+            labels = union_all(*(select(table).where(table.c.key == escape_column(label)) for table in (LABELS, PAST_LABELS))).subquery()
             source, key = PERIODS.outerjoin(labels, labels.c.job_id == PERIODS.c.job_id), labels.c.value
         elif kind == "user":
             users = union_all(_USERS, select(PAST_LABELS).where(PAST_LABELS.c.key == _USER_KEY)).subquery()
@@ -72,10 +72,10 @@ class SqlLedger:
             query = query.where(PERIODS.c.job_id.in_(selection.job_ids))
         if selection.set_ids is not None:
             query = query.where(PERIODS.c.member_of.in_(selection.set_ids))
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             found = connection.execute(query).all()
         return [
-            Entry(group, name, start, _parsed(shares), {b: s for b, s in zip(TIMED_BUCKETS, seconds, strict=True) if s}, steps)
+            LedgerEntry(group, name, start, _parse_shares(shares), {b: s for b, s in zip(TIMED_BUCKETS, seconds, strict=True) if s}, steps)
             for group, name, start, shares, steps, *seconds in found
         ]
 
@@ -87,9 +87,11 @@ class SqlLedger:
         query = query.join_from(JOBS, ATTEMPTS, (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == JOBS.c.attempt))
         query = query.where(JOBS.c.state.in_([*map(str, ACTIVE)]), ATTEMPTS.c.state.in_([*map(str, HOLDING)]))
         query = query.where(JOBS.c.id.in_(ids) | JOBS.c.member_of.in_(ids) | JOBS.c.project.in_(projects))
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             found = connection.execute(query).all()
-        return [(attempt, each.member_of, each.project) for each in found for attempt in readable(Attempt, ATTEMPTS, [each[:-2]])]
+        return [
+            (attempt, each.member_of, each.project) for each in found for attempt in decode_readable_rows(Attempt, ATTEMPTS, [each[:-2]])
+        ]
 
     def failures(self, since: float, now: float) -> tuple[int, float]:
         """Return the failures that no script or drill has caused since a time (Unix seconds), and the node hours of that time."""
@@ -98,12 +100,12 @@ class SqlLedger:
         held = select(func.sum((func.coalesce(ATTEMPTS.c.ended_at, now) - ATTEMPTS.c.created_at) * count)).where(recent)
         of_attempt = (ATTEMPTS.c.job_id == INCIDENTS.c.job_id) & (ATTEMPTS.c.number == INCIDENTS.c.attempt)
         failed = select(func.count()).join_from(INCIDENTS, ATTEMPTS, of_attempt).where(recent, INCIDENTS.c.drill.is_(None))
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             failures = connection.execute(failed.where(INCIDENTS.c.kind.in_(_OF_THE_CLUSTER))).scalar_one()
             return failures, max(0.0, connection.execute(held).scalar() or 0.0) / HOUR
 
 
-def save_bookings(connection: Connection, step: JobStep) -> None:
+def save_bookings(connection: Connection, step: JobUpdate) -> None:
     if step.attempt is None:
         return
     _save(connection, step.job, step.attempt.number, step.periods)
@@ -112,9 +114,9 @@ def save_bookings(connection: Connection, step: JobStep) -> None:
     ended = step.run_ended
     if ended is not None and ended.timesheet is not None and 0 < ended.attempt < step.attempt.number:
         found = connection.execute(select(ATTEMPTS).where(ATTEMPTS.c.job_id == step.job.id, ATTEMPTS.c.number == ended.attempt)).all()
-        for earlier in readable(Attempt, ATTEMPTS, found):
-            corrected, periods = book_late(earlier, ended.timesheet, step.attempt.created_at)
-            upsert(connection, ATTEMPTS, [row(ATTEMPTS, corrected)], ("job_id", "number"))
+        for earlier in decode_readable_rows(Attempt, ATTEMPTS, found):
+            corrected, periods = book_late_timesheet(earlier, ended.timesheet, step.attempt.created_at)
+            upsert(connection, ATTEMPTS, [encode_row(ATTEMPTS, corrected)], ("job_id", "number"))
             _save(connection, step.job, ended.attempt, periods)
 
 
@@ -122,9 +124,11 @@ def _write_off(connection: Connection, job: Job, steps: float) -> None:
     """Book the job's newest ``steps`` as lost. They may reach back over several hours and attempts."""
     newest_first = select(PERIODS).where(PERIODS.c.job_id == job.id).order_by(PERIODS.c.attempt.desc(), PERIODS.c.number.desc())
     for found in connection.execute(newest_first).mappings().all():
-        buckets: Buckets = {bucket: found[bucket.value] for bucket in TIMED_BUCKETS}
-        period = Period(found["number"], found["start"], _parsed(found["shares"]), sum(buckets.values()), buckets, found["steps"])
-        _save(connection, job, found["attempt"], [write_off(period, steps)])
+        buckets: BucketAmounts = {bucket: found[bucket.value] for bucket in TIMED_BUCKETS}
+        period = LedgerPeriod(
+            found["number"], found["start"], _parse_shares(found["shares"]), sum(buckets.values()), buckets, found["steps"]
+        )
+        _save(connection, job, found["attempt"], [write_off_steps(period, steps)])
         if (steps := steps - period.steps) <= TINY_STEPS:
             return
 
@@ -135,11 +139,14 @@ def keep_labels(connection: Connection, job_id: str) -> None:
     connection.execute(insert(PAST_LABELS).from_select(LABELS.columns.keys(), _USERS.where(JOBS.c.id == job_id)))
 
 
-def _save(connection: Connection, job: Job, attempt: int, periods: Sequence[Period]) -> None:
+def _save(connection: Connection, job: Job, attempt: int, periods: Sequence[LedgerPeriod]) -> None:
     name = job.name.rpartition("-")[0] if job.member_of else job.name  # usage shows a set as one row
-    owner = {"job_id": job.id, "attempt": attempt, "name": clean(name), "project": job.project, "member_of": job.member_of}
+    owner = {"job_id": job.id, "attempt": attempt, "name": escape_column(name), "project": job.project, "member_of": job.member_of}
     rows = [
-        owner | row(PERIODS, period) | {"day": period.start // DAY * DAY} | {str(b): period.buckets.get(b, 0.0) for b in TIMED_BUCKETS}
+        owner
+        | encode_row(PERIODS, period)
+        | {"day": period.start // DAY * DAY}
+        | {str(b): period.buckets.get(b, 0.0) for b in TIMED_BUCKETS}
         for period in periods
         if period.seconds
     ]
@@ -149,5 +156,5 @@ def _save(connection: Connection, job: Job, attempt: int, periods: Sequence[Peri
 
 
 @lru_cache(maxsize=1000)
-def _parsed(shares: str) -> tuple[Share, ...]:
+def _parse_shares(shares: str) -> tuple[HardwareShare, ...]:
     return _SHARES.validate_json(shares)

@@ -1,6 +1,6 @@
 """Figures over all jobs for ``/metrics``, computed in SQL.
 
-Counters must never fall, so ``archive`` saves the share of a job before its rows are deleted.
+Counters must never fall, so ``archive_job_metrics`` saves the share of a job before its rows are deleted.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from typing import Any
 from sqlalchemy import ColumnElement, Connection, Double, Engine, Select, Subquery, case, func, insert, select, union_all
 
 from keepstep.reasons import Reason
-from orchestrator.adapters.db.engine import reading
+from orchestrator.adapters.db.engine import read_transaction
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, INCIDENTS, JOBS, PAST_FAILURES, PAST_JOBS
-from orchestrator.core.insights.metrics import RECOVERY_S, WAIT_S, JobMetrics, Spread
+from orchestrator.core.insights.metrics import RECOVERY_S, WAIT_S, DurationHistogram, JobMetrics
 from orchestrator.core.model.states import JobState
 
 _WAITS = (
@@ -40,14 +40,14 @@ _TRAINING = (
 )
 
 
-def archive(connection: Connection, job_id: str) -> None:
+def archive_job_metrics(connection: Connection, job_id: str) -> None:
     """Save what a job added to the counters. Call it just before the job is deleted."""
     waits, failures = _WAITS.where(JOBS.c.id == job_id), _FAILURES.where(INCIDENTS.c.job_id == job_id)
     connection.execute(insert(PAST_JOBS).from_select(["queue_wait", "start"], waits))
     connection.execute(insert(PAST_FAILURES).from_select(["cause", "kind", "recovery_seconds", "lost_steps"], failures))
 
 
-def figures(engine: Engine) -> JobMetrics:
+def read_job_metrics(engine: Engine) -> JobMetrics:
     """Return all figures, read in one transaction so that they are consistent. Raises Unavailable."""
     waits = _with_deleted(_WAITS, select(PAST_JOBS.c.queue_wait, PAST_JOBS.c.start))
     past = PAST_FAILURES.c
@@ -58,7 +58,7 @@ def figures(engine: Engine) -> JobMetrics:
         .group_by(every.c.cause)
     )
     failures = select(every.c.cause, every.c.kind, func.count()).group_by(every.c.cause, every.c.kind)
-    with reading(engine) as connection:
+    with read_transaction(engine) as connection:
         known = {state: int(count) for state, count in connection.execute(_STATES)}
         by_cause = connection.execute(recoveries).all()
         return JobMetrics(
@@ -70,12 +70,12 @@ def figures(engine: Engine) -> JobMetrics:
             lost_steps={cause: int(lost or 0) for cause, lost, *_ in by_cause},
             failures={(cause, kind): count for cause, kind, count in connection.execute(failures)},
             checkpoints=_count(connection, select(func.count()).select_from(CHECKPOINTS)),
-            waiting_since=min((_latest(times) for times in connection.execute(_WAITING)), default=None),
-            checkpointed_at={job_id: _latest(times) for job_id, *times in connection.execute(_TRAINING)},
+            waiting_since=min((_latest_time(times) for times in connection.execute(_WAITING)), default=None),
+            checkpointed_at={job_id: _latest_time(times) for job_id, *times in connection.execute(_TRAINING)},
         )
 
 
-def _latest(times: Sequence[float | None]) -> float:
+def _latest_time(times: Sequence[float | None]) -> float:
     return max(at for at in times if at is not None)
 
 
@@ -92,6 +92,6 @@ def _spread(value: ColumnElement[Any], bounds: Sequence[float]) -> list[ColumnEl
     return [func.count(value), func.sum(value), *(func.sum(case((value <= bound, 1), else_=0)) for bound in bounds)]
 
 
-def _read(bounds: tuple[float, ...], columns: Sequence[Any]) -> Spread:
+def _read(bounds: tuple[float, ...], columns: Sequence[Any]) -> DurationHistogram:
     count, total, *within = columns
-    return Spread(bounds, tuple(int(n or 0) for n in within), int(count), float(total or 0.0))
+    return DurationHistogram(bounds, tuple(int(n or 0) for n in within), int(count), float(total or 0.0))

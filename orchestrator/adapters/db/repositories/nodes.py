@@ -11,25 +11,25 @@ from typing import Any
 from pydantic import TypeAdapter
 from sqlalchemy import Connection, Engine, Text, bindparam, delete, func, insert, select, update
 
-from orchestrator.adapters.db.engine import reading, writing
+from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.audit import add_entries
 from orchestrator.adapters.db.repositories.capacity import add_hours
 from orchestrator.adapters.db.repositories.gpu_history import add_samples, read_samples
-from orchestrator.adapters.db.repositories.leases import guard
-from orchestrator.adapters.db.repositories.notifications import add_notices
-from orchestrator.adapters.db.results import readable
-from orchestrator.adapters.db.rows import clean, fields, row
+from orchestrator.adapters.db.repositories.leases import guard_lease
+from orchestrator.adapters.db.repositories.notifications import add_notifications
+from orchestrator.adapters.db.results import decode_readable_rows
+from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_column
 from orchestrator.adapters.db.statements import insert_new, upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, META, NODE_EVENTS, NODE_GPU_SAMPLES, NODES
-from orchestrator.adapters.db.wakeups import notify
+from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.core.insights.gpu_use import GpuSample
-from orchestrator.core.ledger.idle_gpus import Hours
+from orchestrator.core.ledger.idle_gpus import CapacityByHour
 from orchestrator.core.model.entities import Node, NodeState, Wish
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import DAY, Alarms, Cordon, NodeEvent, NodeRecord, Submitter
-from orchestrator.core.notifications.messages import about_nodes, own_cordons
-from orchestrator.errors import Conflict
+from orchestrator.core.nodes.records import DAY, ClusterAlarms, JobSubmitter, NodeCordon, NodeEventRecord, NodeRecord
+from orchestrator.core.notifications.messages import audit_automatic_cordons, build_node_notifications
+from orchestrator.errors import VersionConflictError
 from workers.contract.health import Usage
 from workers.contract.messages import Incident
 
@@ -48,7 +48,7 @@ _LAST_STATES = (
     .join(ATTEMPTS, ATTEMPTS.c.job_id == JOBS.c.id)
     .where(_IS_OPEN, JOBS.c.turn.like('%"last_state_on":"%'))
 )
-_ALARMS = select(META).where(META.c.key.in_(list(vars(Alarms()))))
+_ALARMS = select(META).where(META.c.key.in_(list(vars(ClusterAlarms()))))
 _BLAMING = (
     select(INCIDENTS)
     .where(INCIDENTS.c.id > bindparam("after"), INCIDENTS.c.at > bindparam("since"), INCIDENTS.c.blamed_node.is_not(None))
@@ -67,7 +67,7 @@ class SqlNodes:
 
     def records(self) -> dict[str, NodeRecord]:
         known, (last_versions, records) = self._parsed, self._last
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             if (versions := connection.execute(_ALL_VERSIONS).scalar()) == last_versions:
                 return dict(records)
             keys = [tuple(columns) for columns in connection.execute(_VERSIONS)]
@@ -79,22 +79,22 @@ class SqlNodes:
         self._parsed, self._last = parsed, (versions, records)
         return dict(records)
 
-    def alarms(self) -> Alarms:
-        with reading(self._engine) as connection:
-            return Alarms(**{key: json.loads(text) for key, text in connection.execute(_ALARMS)})
+    def alarms(self) -> ClusterAlarms:
+        with read_transaction(self._engine) as connection:
+            return ClusterAlarms(**{key: json.loads(text) for key, text in connection.execute(_ALARMS)})
 
-    def submitters(self, job_ids: Collection[str]) -> dict[str, Submitter]:
+    def submitters(self, job_ids: Collection[str]) -> dict[str, JobSubmitter]:
         query = select(JOBS.c.id, JOBS.c.project, JOBS.c.user).where(JOBS.c.id.in_(job_ids))
-        with reading(self._engine) as connection:
-            return {job.id: Submitter(job.project, job.user) for job in connection.execute(query)}
+        with read_transaction(self._engine) as connection:
+            return {job.id: JobSubmitter(job.project, job.user) for job in connection.execute(query)}
 
     def blaming(self, after: int, since: float) -> list[tuple[int, Incident]]:
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             found = connection.execute(_BLAMING, {"after": after, "since": since}).all()
-        return [(columns.id, incident) for columns in found for incident in readable(Incident, INCIDENTS, [columns])]
+        return [(columns.id, incident) for columns in found for incident in decode_readable_rows(Incident, INCIDENTS, [columns])]
 
     def jobs(self) -> dict[str, list[str]]:
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             pairs = connection.execute(_PLACES).scalar() or ""
             last_states = connection.execute(_LAST_STATES).all()
         jobs: dict[str, list[str]] = {}
@@ -107,38 +107,38 @@ class SqlNodes:
                 jobs.setdefault(copy["last_state_on"], []).append(job_id)
         return jobs
 
-    def history(self, name: str | None, limit: int) -> list[NodeEvent]:
-        query = select(NODE_EVENTS).where(NODE_EVENTS.c.node == clean(name)).order_by(NODE_EVENTS.c.id.desc()).limit(limit)
-        with reading(self._engine) as connection:
-            return [NodeEvent(e.node, e.at, e.reason, e.message, e.actor) for e in reversed(connection.execute(query).all())]
+    def history(self, name: str | None, limit: int) -> list[NodeEventRecord]:
+        query = select(NODE_EVENTS).where(NODE_EVENTS.c.node == escape_column(name)).order_by(NODE_EVENTS.c.id.desc()).limit(limit)
+        with read_transaction(self._engine) as connection:
+            return [NodeEventRecord(e.node, e.at, e.reason, e.message, e.actor) for e in reversed(connection.execute(query).all())]
 
     def usage(self, names: Sequence[str]) -> dict[str, Usage]:
         query = select(NODES.c.name, NODES.c.usage).where(NODES.c.name.in_(names), NODES.c.usage.is_not(None))
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             return {name: _USAGE.validate_json(text) for name, text in connection.execute(query)}
 
     def save_usage(self, usage: Mapping[str, Usage], fence: int, at: float) -> None:
         rows = [{"node": name, "usage": _USAGE.dump_json(sample).decode()} for name, sample in usage.items()]
-        with writing(self._engine) as connection:
-            guard(connection, fence)
+        with write_transaction(self._engine) as connection:
+            guard_lease(connection, fence)
             connection.execute(update(NODES).where(NODES.c.name == bindparam("node")), rows)
             add_samples(connection, usage, at)
 
     def gpu_history(self, name: str) -> list[GpuSample]:
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             return read_samples(connection, NODE_GPU_SAMPLES, name)
 
-    def add_capacity(self, hours: Hours, fence: int) -> None:
-        with writing(self._engine) as connection:
-            guard(connection, fence)
+    def add_capacity(self, hours: CapacityByHour, fence: int) -> None:
+        with write_transaction(self._engine) as connection:
+            guard_lease(connection, fence)
             add_hours(connection, hours)
 
     def save(self, plan: NodePlan, fence: int | None) -> None:
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             if fence is None:
-                notify(connection)
+                wake_servers(connection)
             else:
-                guard(connection, fence)
+                guard_lease(connection, fence)
             for change in plan.changes:
                 _write(connection, change.record)
                 if change.former:
@@ -147,22 +147,22 @@ class SqlNodes:
                 connection.execute(delete(NODES).where(NODES.c.name == record.name, NODES.c.version == record.version))
             upsert(connection, META, [{"key": key, "value": json.dumps(at)} for key, at in plan.alarms.items()], ("key",))
             if events := plan.all_events:
-                connection.execute(insert(NODE_EVENTS), [row(NODE_EVENTS, event) for event in events])
+                connection.execute(insert(NODE_EVENTS), [encode_row(NODE_EVENTS, event) for event in events])
                 connection.execute(delete(NODE_EVENTS).where(NODE_EVENTS.c.at < events[0].at - HISTORY_S))
-                add_notices(connection, about_nodes(events))
-                add_entries(connection, own_cordons(events))
+                add_notifications(connection, build_node_notifications(events))
+                add_entries(connection, audit_automatic_cordons(events))
         saved = [replace(change.record, version=change.record.version + 1) for change in plan.changes]
         self._parsed = self._parsed | {(record.name, record.version, record.seen_since): record for record in saved}
 
 
 def _write(connection: Connection, record: NodeRecord) -> None:
-    columns = row(NODES, record) | {"version": record.version + 1}
+    columns = encode_row(NODES, record) | {"version": record.version + 1}
     if record.version:
         written = connection.execute(_UPDATE, columns | {"node": record.name, "read": record.version}).rowcount == 1
     else:
         written = insert_new(connection, NODES, [columns], ("name",))
     if not written:
-        raise Conflict(f"node {record.name} has changed since version {record.version}")
+        raise VersionConflictError(f"node {record.name} has changed since version {record.version}")
 
 
 def _move_history(connection: Connection, former: Sequence[NodeRecord], name: str) -> None:
@@ -171,15 +171,15 @@ def _move_history(connection: Connection, former: Sequence[NodeRecord], name: st
     for record in former:
         connection.execute(update(NODE_EVENTS).where(NODE_EVENTS.c.node == record.name).values(node=name))
         if connection.execute(delete(NODES).where(NODES.c.name == record.name, NODES.c.version == record.version)).rowcount != 1:
-            raise Conflict(f"node {record.name} has changed since version {record.version}")
+            raise VersionConflictError(f"node {record.name} has changed since version {record.version}")
 
 
 def _record(columns: Mapping[str, Any]) -> NodeRecord:
     """Parse a row. A damaged one must neither stop the rules for other nodes nor lose a cordon, so it becomes a blank record."""
     try:
-        return _RECORD.validate_python(fields(NODES, columns))
+        return _RECORD.validate_python(decode_columns(NODES, columns))
     except ValueError:
         name, since, wish = columns["name"], columns["seen_since"], Wish(columns["wish"])
         _log.exception("the record of node %s cannot be read; KeepStep starts a new one and keeps any cordon", name)
-        cordon = None if wish is Wish.SCHEDULABLE else Cordon(wish, "unknown", "the record with the reason was damaged", since)
+        cordon = None if wish is Wish.SCHEDULABLE else NodeCordon(wish, "unknown", "the record with the reason was damaged", since)
         return NodeRecord(name, Node("", name, "", NodeState.UNREACHABLE, 0, 0, 0, 0, 0, 0), since, columns["version"], manual=cordon)

@@ -13,33 +13,33 @@ from pydantic import TypeAdapter
 from pydantic_core import from_json
 from sqlalchemy import Connection, Engine, delete, func, insert, or_, select, update
 
-from orchestrator.adapters.db.engine import reading, writing
-from orchestrator.adapters.db.repositories.leases import guard
+from orchestrator.adapters.db.engine import read_transaction, write_transaction
+from orchestrator.adapters.db.repositories.leases import guard_lease
 from orchestrator.adapters.db.repositories.revocation import lock_creator
-from orchestrator.adapters.db.results import named
-from orchestrator.adapters.db.rows import clean, fields, row
+from orchestrator.adapters.db.results import name_columns
+from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_column
 from orchestrator.adapters.db.statements import insert_new
 from orchestrator.adapters.db.tables import ATTEMPTS, DELIVERIES, INCIDENTS, JOBS, NOTICES, PROJECTS, TARGETS
 from orchestrator.core.access.permissions import ALL_PROJECTS, Permission
 from orchestrator.core.model.projects import DEFAULT_PROJECT
-from orchestrator.core.notifications.digests import Digest
-from orchestrator.core.notifications.messages import AFFECTED_S, Notice
-from orchestrator.core.notifications.receivers import MAX_TARGETS, SETTING, Result, Target
-from orchestrator.errors import Refused
+from orchestrator.core.notifications.digests import NotificationDigest
+from orchestrator.core.notifications.messages import AFFECTED_S, Notification
+from orchestrator.core.notifications.receivers import MAX_TARGETS, SETTING, DeliveryResult, NotificationReceiver
+from orchestrator.errors import RefusedError
 
 BATCH = 200
-_TARGET, _NOTICE = TypeAdapter(Target), TypeAdapter(Notice)
+_TARGET, _NOTICE = TypeAdapter(NotificationReceiver), TypeAdapter(Notification)
 _TARGETS = select(TARGETS).order_by(TARGETS.c.name)
 _NEW = select(NOTICES).order_by(NOTICES.c.id).limit(BATCH)
 _WAITING = select(DELIVERIES.c.target_id, func.count()).group_by(DELIVERIES.c.target_id)
 
 
-def add_notices(connection: Connection, notices: Sequence[Notice]) -> None:
+def add_notifications(connection: Connection, notices: Sequence[Notification]) -> None:
     """Save notices in the transaction of their cause. Those about a node learn here which projects they affect, before jobs move away."""
     if notices:
         users = _users_of_nodes(connection, notices[0].at - AFFECTED_S) if any(notice.node for notice in notices) else {}
         complete = (replace(notice, affected=tuple(sorted(users.get(notice.node, ())))) for notice in notices)
-        connection.execute(insert(NOTICES), [row(NOTICES, notice) for notice in complete])
+        connection.execute(insert(NOTICES), [encode_row(NOTICES, notice) for notice in complete])
 
 
 def _users_of_nodes(connection: Connection, since: float) -> dict[str | None, set[str]]:
@@ -63,87 +63,89 @@ class SqlOutbox:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def targets(self) -> list[Target]:
-        with reading(self._engine) as connection:
-            return _targets(connection, _TARGETS)
+    def targets(self) -> list[NotificationReceiver]:
+        with read_transaction(self._engine) as connection:
+            return _read_receivers(connection, _TARGETS)
 
     def waiting(self) -> dict[int | None, int]:
         """Return by target id how many notices wait, if any do."""
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             return {target_id: count for target_id, count in connection.execute(_WAITING)}  # noqa: C416
 
-    def add_target(self, target: Target) -> None:
+    def add_target(self, target: NotificationReceiver) -> None:
         """Raises Refused, Forbidden."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             lock_creator(connection, target.created_with, Permission.OPERATE)
             # With this lock, the project is not removed meanwhile. A later one of that name would inherit the target.
             project = select(PROJECTS.c.name).where(PROJECTS.c.name == target.project).with_for_update()
             if target.project not in (ALL_PROJECTS, DEFAULT_PROJECT) and connection.execute(project).first() is None:
-                raise Refused("project_not_found", f"project {target.project} does not exist; see `keepstep project list`", "project")
+                raise RefusedError("project_not_found", f"project {target.project} does not exist; see `keepstep project list`", "project")
             if connection.execute(select(func.count()).where(TARGETS.c.name != SETTING)).scalar_one() >= MAX_TARGETS:
-                raise Refused("too_many_targets", f"there are {MAX_TARGETS} targets, which is the limit; remove one first")
-            if not insert_new(connection, TARGETS, [row(TARGETS, target)], ("name",)):
-                raise Refused("target_exists", f"there is a target {target.name} already; choose another name, or remove it first")
+                raise RefusedError("too_many_targets", f"there are {MAX_TARGETS} targets, which is the limit; remove one first")
+            if not insert_new(connection, TARGETS, [encode_row(TARGETS, target)], ("name",)):
+                raise RefusedError("target_exists", f"there is a target {target.name} already; choose another name, or remove it first")
 
-    def save_events(self, target: Target) -> None:
-        with writing(self._engine) as connection:
-            connection.execute(update(TARGETS).where(TARGETS.c.id == target.id), row(TARGETS, target, ("events",)))
+    def save_events(self, target: NotificationReceiver) -> None:
+        with write_transaction(self._engine) as connection:
+            connection.execute(update(TARGETS).where(TARGETS.c.id == target.id), encode_row(TARGETS, target, ("events",)))
 
     def remove_target(self, name: str) -> None:
         """Remove a target with the notices that wait for it."""
-        with writing(self._engine) as connection:
-            connection.execute(delete(TARGETS).where(TARGETS.c.name == clean(name)))
+        with write_transaction(self._engine) as connection:
+            connection.execute(delete(TARGETS).where(TARGETS.c.name == escape_column(name)))
 
-    def save_setting(self, target: Target | None, fence: int) -> None:
+    def save_setting(self, target: NotificationReceiver | None, fence: int) -> None:
         """Add or (None) remove the target that stands for the setting."""
-        with writing(self._engine) as connection:
-            guard(connection, fence)
+        with write_transaction(self._engine) as connection:
+            guard_lease(connection, fence)
             if target is None:
                 connection.execute(delete(TARGETS).where(TARGETS.c.name == SETTING))
-            elif not insert_new(connection, TARGETS, [row(TARGETS, target)], ("name",)):
-                connection.execute(update(TARGETS).where(TARGETS.c.name == SETTING), row(TARGETS, target, ("service", "events")))
+            elif not insert_new(connection, TARGETS, [encode_row(TARGETS, target)], ("name",)):
+                connection.execute(update(TARGETS).where(TARGETS.c.name == SETTING), encode_row(TARGETS, target, ("service", "events")))
 
     def distribute(self, fence: int) -> None:
         """Hand the oldest new notices to the targets that want them."""
-        with reading(self._engine) as connection:
-            notices = [_NOTICE.validate_python(fields(NOTICES, named(NOTICES, columns))) for columns in connection.execute(_NEW)]
+        with read_transaction(self._engine) as connection:
+            notices = [
+                _NOTICE.validate_python(decode_columns(NOTICES, name_columns(NOTICES, columns))) for columns in connection.execute(_NEW)
+            ]
         if not notices:
             return
-        with writing(self._engine) as connection:
-            guard(connection, fence)
-            targets = _targets(connection, _TARGETS.with_for_update(read=True, key_share=True))
-            if rows := [row(DELIVERIES, notice) | {"target_id": t.id} for notice in notices for t in targets if t.wants(notice)]:
+        with write_transaction(self._engine) as connection:
+            guard_lease(connection, fence)
+            targets = _read_receivers(connection, _TARGETS.with_for_update(read=True, key_share=True))
+            if rows := [encode_row(DELIVERIES, notice) | {"target_id": t.id} for notice in notices for t in targets if t.wants(notice)]:
                 connection.execute(insert(DELIVERIES), rows)
             connection.execute(delete(NOTICES).where(NOTICES.c.id.in_([notice.id for notice in notices])))
 
-    def pending(self, target: Target) -> list[Notice]:
+    def pending(self, target: NotificationReceiver) -> list[Notification]:
         """Return the notices that wait for a target, oldest first."""
         query = select(DELIVERIES).where(DELIVERIES.c.target_id == target.id).order_by(DELIVERIES.c.id)
-        with reading(self._engine) as connection:
-            return [_NOTICE.validate_python(named(DELIVERIES, columns)) for columns in connection.execute(query)]
+        with read_transaction(self._engine) as connection:
+            return [_NOTICE.validate_python(name_columns(DELIVERIES, columns)) for columns in connection.execute(query)]
 
-    def discard(self, target: Target, notices: Sequence[Notice], fence: int) -> None:
+    def discard(self, target: NotificationReceiver, notices: Sequence[Notification], fence: int) -> None:
         if notices:
-            with writing(self._engine) as connection:
-                guard(connection, fence)
+            with write_transaction(self._engine) as connection:
+                guard_lease(connection, fence)
                 _remove(connection, target, notices)
 
-    def save_result(self, target: Target, digest: Digest, result: Result, fence: int | None) -> None:
+    def save_result(self, target: NotificationReceiver, digest: NotificationDigest, result: DeliveryResult, fence: int | None) -> None:
         """Update the target's health, and remove the notices unless they must be sent again. ``fence``: None for a test notice."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             if fence is not None:
-                guard(connection, fence)
-            for known in _targets(connection, _TARGETS.where(TARGETS.c.id == target.id).with_for_update()):
+                guard_lease(connection, fence)
+            for known in _read_receivers(connection, _TARGETS.where(TARGETS.c.id == target.id).with_for_update()):
                 changed = replace(known, health=result.added_to(known.health, digest.keys))
-                connection.execute(update(TARGETS).where(TARGETS.c.id == target.id), row(TARGETS, changed, ("health",)))
+                connection.execute(update(TARGETS).where(TARGETS.c.id == target.id), encode_row(TARGETS, changed, ("health",)))
             if result.is_final or not result.error:
                 _remove(connection, target, digest.parts)
 
 
-def _remove(connection: Connection, target: Target, notices: Sequence[Notice]) -> None:
+def _remove(connection: Connection, target: NotificationReceiver, notices: Sequence[Notification]) -> None:
     for notice in notices:
         connection.execute(delete(DELIVERIES).where(DELIVERIES.c.target_id == target.id, DELIVERIES.c.id == notice.id))
 
 
-def _targets(connection: Connection, query: Any) -> list[Target]:
-    return [_TARGET.validate_python(fields(TARGETS, named(TARGETS, columns))) for columns in connection.execute(query)]
+def _read_receivers(connection: Connection, query: Any) -> list[NotificationReceiver]:
+    return [_TARGET.validate_python(decode_columns(TARGETS, name_columns(TARGETS, columns))) for columns in connection.execute(query)]

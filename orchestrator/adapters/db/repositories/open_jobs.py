@@ -14,13 +14,13 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine, Text, and_, bindparam, exists, func, select
 
-from orchestrator.adapters.db.engine import reading_snapshot
-from orchestrator.adapters.db.results import named
-from orchestrator.adapters.db.rows import value
+from orchestrator.adapters.db.engine import snapshot_transaction
+from orchestrator.adapters.db.results import name_columns
+from orchestrator.adapters.db.rows import decode_row
 from orchestrator.adapters.db.tables import ATTEMPTS, JOB_STAMPS, JOBS
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.states import AttemptState, Desired, JobState
-from orchestrator.errors import Unreadable
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.errors import UnreadableRecordError
 
 _log = logging.getLogger(__name__)
 BATCH = 1000  # ids in a statement
@@ -35,7 +35,7 @@ _LISTING = select(_STAMPS.scalar_subquery(), _ENDED_WITH_GROUP.scalar_subquery()
 # Thousands of members may wait at a rung, and the reconciler has nothing to do for them.
 _RESTS = and_(
     JOBS.c.state == JobState.SUSPENDED.value,
-    JOBS.c.desired != Desired.CANCEL.value,
+    JOBS.c.desired != DesiredJobState.CANCEL.value,
     JOBS.c.stop_at.is_not(None),
     func.coalesce(JOBS.c.step, 0) >= JOBS.c.stop_at,
 )
@@ -48,7 +48,7 @@ _ROWS = (
 
 
 @dataclass(frozen=True)
-class _Read:
+class _CachedJobs:
     """One moment of the database. ``stamps``: each is "ID STAMP". ``unstamped``: ids of final jobs whose group is not removed yet."""
 
     text: str | None = None
@@ -58,17 +58,17 @@ class _Read:
     attempts: dict[str, Attempt] = field(default_factory=dict)
 
 
-class OpenJobs:
+class OpenJobCache:
     """Thread-safe, because a read replaces the last one whole, and can start from any earlier one."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._last = _Read()
+        self._last = _CachedJobs()
 
     def read(self) -> tuple[list[Job], dict[str, Attempt]]:
         """Return the jobs, oldest first, and their newest attempts. Unchanged ones are the same objects as before."""
         last = self._last
-        with reading_snapshot(self._engine) as connection:
+        with snapshot_transaction(self._engine) as connection:
             text, ended = connection.execute(_LISTING).one()
             stamps = last.stamps if text == last.text else _split(text)
             unstamped = _split(ended)
@@ -76,7 +76,7 @@ class OpenJobs:
             changed |= unstamped | last.unstamped
             rows = _fetch(connection, sorted(changed))
         if changed:
-            last = self._last = _Read(text, stamps, unstamped, *_merge(last, changed, unstamped, rows))
+            last = self._last = _CachedJobs(text, stamps, unstamped, *_merge(last, changed, unstamped, rows))
         return list(last.jobs.values()), dict(last.attempts)
 
 
@@ -89,7 +89,9 @@ def _fetch(connection: Connection, ids: Sequence[str]) -> list[Any]:
     return [columns for batch in batches for columns in connection.execute(_ROWS, {"ids": batch}).all()]
 
 
-def _merge(last: _Read, changed: set[str], unstamped: frozenset[str], rows: Sequence[Any]) -> tuple[dict[str, Job], dict[str, Attempt]]:
+def _merge(
+    last: _CachedJobs, changed: set[str], unstamped: frozenset[str], rows: Sequence[Any]
+) -> tuple[dict[str, Job], dict[str, Attempt]]:
     jobs, gone = dict(last.jobs), set(changed)
     attempts = {job_id: attempt for job_id, attempt in last.attempts.items() if job_id not in changed}
     is_sorted = True
@@ -111,8 +113,8 @@ def _merge(last: _Read, changed: set[str], unstamped: frozenset[str], rows: Sequ
 def _decode(columns: Sequence[Any]) -> tuple[Job, Attempt | None] | None:
     width = len(JOBS.columns)
     try:
-        job = value(Job, JOBS, named(JOBS, columns[:width]))
-        return job, value(Attempt, ATTEMPTS, named(ATTEMPTS, columns[width:])) if columns[width] is not None else None
-    except Unreadable as error:
+        job = decode_row(Job, JOBS, name_columns(JOBS, columns[:width]))
+        return job, decode_row(Attempt, ATTEMPTS, name_columns(ATTEMPTS, columns[width:])) if columns[width] is not None else None
+    except UnreadableRecordError as error:
         _log.exception("%s; KeepStep ignores this job until the record is repaired", error, extra={"job": error.job_id})
         return None

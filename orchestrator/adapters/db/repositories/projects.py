@@ -13,12 +13,12 @@ from pydantic_core import from_json
 from sqlalchemy import Engine, delete, exists, func, or_, select, update
 
 from keepstep.reasons import EventReason
-from orchestrator.adapters.db.engine import reading, writing
-from orchestrator.adapters.db.results import named
-from orchestrator.adapters.db.rows import fields, row
+from orchestrator.adapters.db.engine import read_transaction, write_transaction
+from orchestrator.adapters.db.results import name_columns
+from orchestrator.adapters.db.rows import decode_columns, encode_row
 from orchestrator.adapters.db.statements import insert_new
 from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, META, OWNERS, PROJECTS, STORED_ITEMS, TARGETS
-from orchestrator.adapters.db.wakeups import notify
+from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.core.model.projects import DEFAULT_PROJECT, Project
 from orchestrator.core.model.states import AttemptState, JobState
 
@@ -34,8 +34,10 @@ class SqlProjects:
         self._engine = engine
 
     def all(self) -> dict[str, Project]:
-        with reading(self._engine) as connection:
-            found = [_PROJECT.validate_python(fields(PROJECTS, named(PROJECTS, columns))) for columns in connection.execute(_ALL)]
+        with read_transaction(self._engine) as connection:
+            found = [
+                _PROJECT.validate_python(decode_columns(PROJECTS, name_columns(PROJECTS, columns))) for columns in connection.execute(_ALL)
+            ]
         return {DEFAULT_PROJECT: Project(DEFAULT_PROJECT)} | {project.name: project for project in found}
 
     def of_job(self, job_id: str) -> Project | None:
@@ -46,16 +48,16 @@ class SqlProjects:
 
     def save(self, project: Project, changed: Collection[str]) -> None:
         """Add a project, or write its ``changed`` fields."""
-        with writing(self._engine) as connection:
-            if not insert_new(connection, PROJECTS, [row(PROJECTS, project)], ("name",)) and changed:
-                connection.execute(update(PROJECTS).where(PROJECTS.c.name == project.name), row(PROJECTS, project, changed))
-            notify(connection)
+        with write_transaction(self._engine) as connection:
+            if not insert_new(connection, PROJECTS, [encode_row(PROJECTS, project)], ("name",)) and changed:
+                connection.execute(update(PROJECTS).where(PROJECTS.c.name == project.name), encode_row(PROJECTS, project, changed))
+            wake_servers(connection)
 
     def assign_uid(self, name: str, uids: range) -> int | None:
         """Return a project's uid. If it has none, give it one of ``uids`` that no project ever had; None if all are used."""
         start = randbelow(len(uids))  # or other installations on the same machines, and restored backups, would choose the same
-        with writing(self._engine) as connection:
-            insert_new(connection, PROJECTS, [row(PROJECTS, Project(name))], ("name",))
+        with write_transaction(self._engine) as connection:
+            insert_new(connection, PROJECTS, [encode_row(PROJECTS, Project(name))], ("name",))
             known: int | None = connection.execute(select(PROJECTS.c.uid).where(PROJECTS.c.name == name).with_for_update()).scalar()
             if known is not None:
                 return known
@@ -67,7 +69,7 @@ class SqlProjects:
         return None
 
     def remove(self, name: str) -> None:
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             connection.execute(delete(OWNERS).where(OWNERS.c.owner == f"project:{name}"))
             connection.execute(delete(PROJECTS).where(PROJECTS.c.name == name))
             connection.execute(delete(TARGETS).where(TARGETS.c.project == name))
@@ -95,7 +97,7 @@ class SqlProjects:
 
     def add_owner(self, items: Iterable[str], owner: str) -> None:
         if rows := [{"item": item, "owner": owner} for item in items]:
-            with writing(self._engine) as connection:
+            with write_transaction(self._engine) as connection:
                 insert_new(connection, OWNERS, rows, ("item", "owner"))
 
     def owners(self, item: str) -> set[str]:
@@ -106,10 +108,10 @@ class SqlProjects:
 
     def forget(self, items: Collection[str]) -> None:
         if items:
-            with writing(self._engine) as connection:
+            with write_transaction(self._engine) as connection:
                 connection.execute(delete(OWNERS).where(OWNERS.c.item.in_(items)))
                 connection.execute(delete(STORED_ITEMS).where(STORED_ITEMS.c.item.in_(items)))
 
     def _rows(self, query: Any) -> list[Any]:
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             return list(connection.execute(query))

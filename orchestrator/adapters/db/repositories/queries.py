@@ -9,20 +9,20 @@ from sqlalchemy import Connection, Engine, Executable, Row, Table, Text, bindpar
 
 from keepstep.reasons import WARNINGS
 from orchestrator.adapters.db import cursors
-from orchestrator.adapters.db.engine import reading
+from orchestrator.adapters.db.engine import read_transaction
 from orchestrator.adapters.db.repositories.feed import SqlFeed
 from orchestrator.adapters.db.repositories.gpu_history import read_samples
-from orchestrator.adapters.db.repositories.job_lists import matching, page_of_jobs
-from orchestrator.adapters.db.repositories.metrics import figures
-from orchestrator.adapters.db.results import named, readable, select_without
-from orchestrator.adapters.db.rows import clean, value
+from orchestrator.adapters.db.repositories.job_lists import build_job_filters, read_job_page
+from orchestrator.adapters.db.repositories.metrics import read_job_metrics
+from orchestrator.adapters.db.results import decode_readable_rows, name_columns, select_without
+from orchestrator.adapters.db.rows import decode_row, escape_column
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOB_GPU_SAMPLES, JOBS, LABELS
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.insights.gpu_use import GpuSample
 from orchestrator.core.insights.metrics import JobMetrics
-from orchestrator.core.model.entities import Attempt, Checkpoint, Event, Job
+from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
 from orchestrator.core.model.states import FINAL, JobState
-from orchestrator.errors import Refused
+from orchestrator.errors import RefusedError
 from orchestrator.principal import Principal
 from workers.contract.messages import Incident
 
@@ -59,19 +59,19 @@ class JobQueries:
 
         Jobs that the principal may not view do not exist. Raises Forbidden if it lacks the request's permission for the job.
         Without ``project``, raises Refused ``ambiguous_name`` if several projects have the name."""
-        if clean(ref) != ref:
+        if escape_column(ref) != ref:
             return None
         by_id = _BY_ID.where(*self._visible) if self._visible else _BY_ID
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             found = connection.execute(by_id, {"ref": ref}).first() or self._find_by_name(connection, ref, project)
-        return None if found is None else self._authorized(value(Job, JOBS, named(JOBS, found)))
+        return None if found is None else self._authorized(decode_row(Job, JOBS, name_columns(JOBS, found)))
 
     def _find_by_name(self, connection: Connection, name: str, project: str | None) -> Row[Any] | None:
         having_name = select(JOBS.c.project).where(JOBS.c.name == name, *self._visible).distinct()
         projects = [project] if project else sorted(connection.scalars(having_name))
         if len(projects) > 1:
             text = f"several projects have a job with the name {name!r}: {', '.join(projects[:20])}"
-            raise Refused("ambiguous_name", f"{text}; use an id instead, which `keepstep ls` shows")
+            raise RefusedError("ambiguous_name", f"{text}; use an id instead, which `keepstep ls` shows")
         return connection.execute(_BY_NAME.where(JOBS.c.project.in_(projects), *self._visible), {"ref": name}).first()
 
     def results_of(self, job: Job) -> Job:
@@ -85,7 +85,7 @@ class JobQueries:
 
     def active(self, name: str) -> list[str]:
         """Return the ids of active jobs with this name, newest first, at most 20."""
-        if clean(name) != name:
+        if escape_column(name) != name:
             return []
         query = select(JOBS.c.id).where(JOBS.c.name == name, JOBS.c.state.in_(OPEN_STATES), *self._visible)
         return [job.id for job in self._rows(query.order_by(JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(20))]
@@ -106,13 +106,13 @@ class JobQueries:
 
         The newest job comes first. With ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last.
         Members appear only if ``member_of`` is the id of their set."""
-        conditions = [*matching(state, labels, text, project, member_of, user), *self._visible]
-        with reading(self._engine) as connection:
-            return page_of_jobs(connection, conditions, limit, after, active_first)
+        conditions = [*build_job_filters(state, labels, text, project, member_of, user), *self._visible]
+        with read_transaction(self._engine) as connection:
+            return read_job_page(connection, conditions, limit, after, active_first)
 
     def job_counts(self, labels: dict[str, str], text: str, project: str = "", user: str = "") -> dict[JobState, int]:
         """Return how many jobs match in each state that has any."""
-        conditions = [*matching(None, labels, text, project, user=user), *self._visible]
+        conditions = [*build_job_filters(None, labels, text, project, user=user), *self._visible]
         query = select(JOBS.c.state, func.count()).where(*conditions).group_by(JOBS.c.state)
         counts = {state: int(count) for state, count in self._rows(query)}
         return {state: counts[state] for state in JobState if state in counts}
@@ -131,7 +131,7 @@ class JobQueries:
     def jobs_by_id(self, job_ids: Collection[str]) -> dict[str, Job]:
         """Return these jobs, as far as the principal may view them."""
         found = self._rows(select(JOBS).where(JOBS.c.id.in_(job_ids), *self._visible))
-        return {job.id: job for job in readable(Job, JOBS, found)}
+        return {job.id: job for job in decode_readable_rows(Job, JOBS, found)}
 
     def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
         """Return the names of these jobs by id, as far as the principal may view them."""
@@ -152,82 +152,84 @@ class JobQueries:
     def attempts(self, job_id: str, *, brief: bool = False) -> list[Attempt]:
         """Return all attempts, oldest first. ``brief``: without nodes, ranks and meter, which can take megabytes."""
         query = _BRIEF_ATTEMPTS if brief else select(ATTEMPTS)
-        return readable(Attempt, ATTEMPTS, self._rows(query.where(ATTEMPTS.c.job_id == clean(job_id)).order_by(ATTEMPTS.c.number)))
+        return decode_readable_rows(
+            Attempt, ATTEMPTS, self._rows(query.where(ATTEMPTS.c.job_id == escape_column(job_id)).order_by(ATTEMPTS.c.number))
+        )
 
     def attempt(self, job_id: str, number: int) -> Attempt | None:
-        return self._one(Attempt, ATTEMPTS, select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.number == number))
+        return self._one(Attempt, ATTEMPTS, select(ATTEMPTS).where(ATTEMPTS.c.job_id == escape_column(job_id), ATTEMPTS.c.number == number))
 
     def gpu_history(self, job_id: str) -> list[GpuSample]:
         """Return the samples of a job's GPUs, oldest first."""
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             return read_samples(connection, JOB_GPU_SAMPLES, job_id)
 
     def last_timed_attempt(self, job_id: str) -> Attempt | None:
         """Return the newest attempt in which a rank measured its steps."""
-        query = select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.ranks.contains('"recent_times":{'))
+        query = select(ATTEMPTS).where(ATTEMPTS.c.job_id == escape_column(job_id), ATTEMPTS.c.ranks.contains('"recent_times":{'))
         found = self._rows(query.order_by(ATTEMPTS.c.number.desc()).limit(1))
-        return next(iter(readable(Attempt, ATTEMPTS, found)), None)
+        return next(iter(decode_readable_rows(Attempt, ATTEMPTS, found)), None)
 
     def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident | None:
-        query = select(INCIDENTS).filter_by(job_id=clean(job_id), attempt=attempt, generation=generation, number=number)
+        query = select(INCIDENTS).filter_by(job_id=escape_column(job_id), attempt=attempt, generation=generation, number=number)
         return self._one(Incident, INCIDENTS, query)
 
     def brief_incidents(self, job_id: str) -> list[Incident]:
         """Return all incidents, oldest first, without excerpts and stacks."""
-        query = _BRIEF_INCIDENTS.where(INCIDENTS.c.job_id == clean(job_id)).order_by(INCIDENTS.c.id)
-        return readable(Incident, INCIDENTS, self._rows(query))
+        query = _BRIEF_INCIDENTS.where(INCIDENTS.c.job_id == escape_column(job_id)).order_by(INCIDENTS.c.id)
+        return decode_readable_rows(Incident, INCIDENTS, self._rows(query))
 
     def incidents(self, job_id: str, limit: int, after: str | None) -> tuple[list[Incident], str | None]:
         """Return a page of incidents, oldest first, and the next cursor. Raises BadCursor."""
         return self._history("incidents", Incident, INCIDENTS, job_id, limit, after)
 
-    def events(self, job_id: str, limit: int, after: str | None, *, newest_first: bool = False) -> tuple[list[Event], str | None]:
+    def events(self, job_id: str, limit: int, after: str | None, *, newest_first: bool = False) -> tuple[list[JobEvent], str | None]:
         """Return a page of events and the next cursor. Raises BadCursor."""
-        return self._history("events", Event, EVENTS, job_id, limit, after, newest_first=newest_first)
+        return self._history("events", JobEvent, EVENTS, job_id, limit, after, newest_first=newest_first)
 
-    def events_after(self, job_id: str, event_id: int, limit: int) -> list[Event]:
+    def events_after(self, job_id: str, event_id: int, limit: int) -> list[JobEvent]:
         """Return up to ``limit`` events with an id above ``event_id``, oldest first."""
-        newer = select(EVENTS).where(EVENTS.c.job_id == clean(job_id), EVENTS.c.id > event_id)
-        return readable(Event, EVENTS, self._rows(newer.order_by(EVENTS.c.id).limit(limit)))
+        newer = select(EVENTS).where(EVENTS.c.job_id == escape_column(job_id), EVENTS.c.id > event_id)
+        return decode_readable_rows(JobEvent, EVENTS, self._rows(newer.order_by(EVENTS.c.id).limit(limit)))
 
-    def warnings(self, job_ids: Collection[str]) -> dict[str, list[Event]]:
+    def warnings(self, job_ids: Collection[str]) -> dict[str, list[JobEvent]]:
         """Return by job id the events that say that a resume is or will be wrong, oldest first."""
-        by_job: dict[str, list[Event]] = {job_id: [] for job_id in job_ids}
+        by_job: dict[str, list[JobEvent]] = {job_id: [] for job_id in job_ids}
         found = self._rows(_WARNINGS, ids=[*by_job])
         # With ORDER BY, the database may prefer the index that reads all events of a job.
-        for event in sorted(readable(Event, EVENTS, found), key=lambda event: event.id or 0):
+        for event in sorted(decode_readable_rows(JobEvent, EVENTS, found), key=lambda event: event.id or 0):
             by_job[event.job_id].append(event)
         return by_job
 
-    def checkpoints(self, job_id: str, limit: int, after: str | None) -> tuple[list[Checkpoint], str | None]:
+    def checkpoints(self, job_id: str, limit: int, after: str | None) -> tuple[list[TrackedCheckpoint], str | None]:
         """Return a page of checkpoints, newest first, and the next cursor. Raises BadCursor."""
-        return self._history("checkpoints", Checkpoint, CHECKPOINTS, job_id, limit, after, newest_first=True)
+        return self._history("checkpoints", TrackedCheckpoint, CHECKPOINTS, job_id, limit, after, newest_first=True)
 
-    def checkpoint(self, job_id: str, step: int) -> Checkpoint | None:
+    def checkpoint(self, job_id: str, step: int) -> TrackedCheckpoint | None:
         """Return the newest checkpoint of a step."""
-        query = select(CHECKPOINTS).where(CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.step == step)
+        query = select(CHECKPOINTS).where(CHECKPOINTS.c.job_id == escape_column(job_id), CHECKPOINTS.c.step == step)
         query = query.order_by(CHECKPOINTS.c.attempt.desc(), CHECKPOINTS.c.generation.desc()).limit(1)
-        return self._one(Checkpoint, CHECKPOINTS, query)
+        return self._one(TrackedCheckpoint, CHECKPOINTS, query)
 
     def figures(self) -> JobMetrics:
         """Return figures over all jobs for ``/metrics``."""
-        return figures(self._engine)
+        return read_job_metrics(self._engine)
 
     def _history(
         self, kind: str, cls: type[T], table: Table, job_id: str, limit: int, after: str | None, *, newest_first: bool = False
     ) -> tuple[list[T], str | None]:
-        query = select(table).where(table.c.job_id == clean(job_id))
+        query = select(table).where(table.c.job_id == escape_column(job_id))
         if after is not None:
-            (last,) = cursors.decode(kind, after, (int,))
+            (last,) = cursors.decode_cursor(kind, after, (int,))
             query = query.where(table.c.id < last if newest_first else table.c.id > last)
         found = self._rows(query.order_by(table.c.id.desc() if newest_first else table.c.id).limit(limit + 1))
-        following = cursors.encode(kind, (found[limit - 1].id,)) if len(found) > limit else None
-        return readable(cls, table, found[:limit]), following
+        following = cursors.encode_cursor(kind, (found[limit - 1].id,)) if len(found) > limit else None
+        return decode_readable_rows(cls, table, found[:limit]), following
 
     def _one(self, cls: type[T], table: Table, query: Executable) -> T | None:
         found = self._rows(query)
-        return value(cls, table, named(table, found[0])) if found else None
+        return decode_row(cls, table, name_columns(table, found[0])) if found else None
 
     def _rows(self, query: Executable, **parameters: Any) -> Sequence[Any]:
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             return connection.execute(query, parameters).all()

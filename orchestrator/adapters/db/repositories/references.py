@@ -15,15 +15,15 @@ from pydantic import TypeAdapter
 from sqlalchemy import ColumnElement, Connection, Engine, and_, delete, func, or_, select, update
 
 from keepstep.client.transfer.upload_manifest import SCHEME
-from keepstep.snapshot.formats.checkpoint_format import parse_name
-from orchestrator.adapters.db.engine import reading, writing
+from keepstep.snapshot.formats.checkpoint_format import parse_folder_name
+from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.queries import FINAL_STATES
-from orchestrator.adapters.db.rows import clean, fields
+from orchestrator.adapters.db.rows import decode_columns, escape_column
 from orchestrator.adapters.db.statements import insert_new, insert_references
 from orchestrator.adapters.db.tables import CHECKPOINTS, DELETED_UPLOADS, JOBS, MEMBERS, REFERENCES
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.experiment_state import SetState
-from orchestrator.core.spec.errors import FieldError, InvalidSpec
+from orchestrator.core.model.experiment_state import ExperimentState
+from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.core.spec.job_spec import JOB_ID, JobSpec
 from orchestrator.core.submission.references import (
     ALL_CHECKPOINTS,
@@ -33,7 +33,7 @@ from orchestrator.core.submission.references import (
     explain_missing_pin,
     explain_pruned_folder,
 )
-from orchestrator.errors import Gone
+from orchestrator.errors import SourceDeletedError
 from workers.contract.messages import Origin
 
 _ACTIVE = JOBS.c.state.not_in(FINAL_STATES)
@@ -57,7 +57,7 @@ class JobDefinition:
 
 
 _DEFINITION = TypeAdapter(JobDefinition)
-_SET_STATE = TypeAdapter(SetState)
+_SET_STATE = TypeAdapter(ExperimentState)
 
 
 class SqlReferences:
@@ -68,7 +68,7 @@ class SqlReferences:
 
     def list_unrecorded(self) -> list[str]:
         """Return the ids of jobs that an older version has stored without their references."""
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             return list(connection.scalars(select(JOBS.c.id).filter_by(references_recorded=False)))
 
     def read_definitions(self, job_ids: Collection[str]) -> list[JobDefinition]:
@@ -76,39 +76,39 @@ class SqlReferences:
         if not job_ids:
             return []
         query = select(*JOBS.c["id", "project", "spec", "origin", "ended_at"]).where(JOBS.c.id.in_(job_ids))
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             rows = connection.execute(query).mappings().all()
         return [job for columns in rows if (job := _parse_definition(dict(columns)))]
 
     def record(self, references: Mapping[str, Collection[DataReference]]) -> None:
         """Save the references of unrecorded jobs, by job id. Skips jobs that another server has recorded or deleted meanwhile."""
         unrecorded = select(JOBS.c.id).filter_by(references_recorded=False).where(JOBS.c.id.in_(references))
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             job_ids = connection.scalars(unrecorded.order_by(*_SETS_FIRST).with_for_update()).all()
             for job_id in job_ids:
                 insert_references(connection, job_id, references[job_id])
             connection.execute(update(JOBS).where(JOBS.c.id.in_(job_ids)).values(references_recorded=True))
 
     def list_needed_sources(self) -> set[str]:
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             return set(connection.scalars(select(REFERENCES.c.source).join(JOBS).where(_HOLDS).distinct()))
 
     def find_checkpoint_dependents(self, job_id: str, url: str) -> list[DependentJob]:
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             return _find_dependents(connection, _names_checkpoint(job_id, url))
 
     def begin_unpin(self, job_id: str, url: str) -> list[DependentJob]:
         """Mark a checkpoint as unpinned, so that no new job relies on its pin. If jobs need it, return them and change nothing."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             lock_jobs(connection, [job_id])
             dependents = _find_dependents(connection, _names_checkpoint(job_id, url))
             if not dependents:
-                connection.execute(update(CHECKPOINTS).filter_by(job_id=job_id, url=clean(url)).values(pinned_at=None))
+                connection.execute(update(CHECKPOINTS).filter_by(job_id=job_id, url=escape_column(url)).values(pinned_at=None))
         return dependents
 
     def begin_upload_deletion(self, upload_id: str) -> list[DependentJob]:
         """Close an upload to new jobs. If jobs need it, return them and change nothing."""
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             _lock_upload(connection, upload_id)
             dependents = _find_dependents(connection, REFERENCES.c.source == SCHEME + upload_id)
             if not dependents:
@@ -116,13 +116,13 @@ class SqlReferences:
         return dependents
 
     def reopen_upload(self, upload_id: str) -> None:
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             connection.execute(delete(DELETED_UPLOADS).filter_by(id=upload_id))
 
 
 def _parse_definition(columns: Mapping[str, Any]) -> JobDefinition | None:
     try:
-        return _DEFINITION.validate_python(fields(JOBS, columns))
+        return _DEFINITION.validate_python(decode_columns(JOBS, columns))
     except ValueError:
         return None
 
@@ -147,7 +147,7 @@ def lock_sources(connection: Connection, references: Collection[DataReference], 
     if job.parent is not None:
         job_ids.add(job.parent)
     if missing := job_ids - lock_jobs(connection, job_ids):
-        raise Gone(f"job {min(missing)} was deleted, with its checkpoints and outputs")
+        raise SourceDeletedError(f"job {min(missing)} was deleted, with its checkpoints and outputs")
     for source in sources:
         if source.startswith(SCHEME):
             _require_upload(connection, source.removeprefix(SCHEME))
@@ -167,25 +167,25 @@ def _lock_upload(connection: Connection, upload_id: str) -> None:
 def _require_upload(connection: Connection, upload_id: str) -> None:
     _lock_upload(connection, upload_id)
     if connection.scalar(select(DELETED_UPLOADS).filter_by(id=upload_id)):
-        raise InvalidSpec(FieldError("inputs", f"upload {upload_id} was deleted; send it again with `keepstep upload`"))
+        raise InvalidSpecError(FieldError("inputs", f"upload {upload_id} was deleted; send it again with `keepstep upload`"))
 
 
 def _require_ended(connection: Connection, reference: DataReference) -> None:
     state = connection.scalar(select(JOBS.c.state).filter_by(id=reference.source))
     if state not in FINAL_STATES:
-        raise InvalidSpec(FieldError(reference.kind.value, explain_pruned_folder(reference.source, str(state))))
+        raise InvalidSpecError(FieldError(reference.kind.value, explain_pruned_folder(reference.source, str(state))))
 
 
 def _require_pin(connection: Connection, reference: DataReference) -> None:
     """A coordinator prunes without the database. So a reference to an active job's checkpoint needs a pin, which it then holds."""
-    parsed = parse_name(reference.checkpoint)
+    parsed = parse_folder_name(reference.checkpoint)
     if parsed is None:
         return
     job_id, step = reference.source, parsed[0]
     state = connection.scalar(select(JOBS.c.state).filter_by(id=job_id))
     pinned = connection.scalars(select(CHECKPOINTS.c.url).filter_by(job_id=job_id).where(CHECKPOINTS.c.pinned_at.is_not(None))).all()
     if state not in FINAL_STATES and reference.checkpoint not in map(posixpath.basename, pinned):
-        raise InvalidSpec(FieldError(reference.kind.value, explain_missing_pin(job_id, str(state), step)))
+        raise InvalidSpecError(FieldError(reference.kind.value, explain_missing_pin(job_id, str(state), step)))
 
 
 def find_job_dependents(connection: Connection, job_id: str) -> list[DependentJob]:
@@ -203,7 +203,7 @@ def _list_sweeps_won(connection: Connection, job_id: str) -> list[str]:
 
 
 def _names_checkpoint(job_id: str, url: str) -> ColumnElement[bool]:
-    return and_(REFERENCES.c.source == job_id, REFERENCES.c.checkpoint == clean(posixpath.basename(url)))
+    return and_(REFERENCES.c.source == job_id, REFERENCES.c.checkpoint == escape_column(posixpath.basename(url)))
 
 
 def _find_dependents(connection: Connection, condition: ColumnElement[bool]) -> list[DependentJob]:

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from sqlalchemy import BindParameter, ColumnElement, Connection, bindparam, delete, select, update
 
 from orchestrator.adapters.db.tables import TARGETS, TOKENS, USERS
-from orchestrator.core.access.permissions import TABLE, Permission, User, UserRole
-from orchestrator.errors import Forbidden
+from orchestrator.core.access.permissions import TABLE, Permission, UserRecord, UserRole
+from orchestrator.errors import ForbiddenError
 
 
 def lock_creator(connection: Connection, token_id: str | None, permission: Permission) -> None:
@@ -20,7 +20,7 @@ def lock_creator(connection: Connection, token_id: str | None, permission: Permi
         return
     role = connection.scalar(select(USERS.c.role).join(TOKENS).where(TOKENS.c.id == token_id).with_for_update())
     if role is None or permission not in TABLE[UserRole(role)]:
-        raise Forbidden("your token was revoked or your role changed during this request; ask an admin")
+        raise ForbiddenError("your token was revoked or your role changed during this request; ask an admin")
 
 
 def revoke_tokens(connection: Connection, chosen: ColumnElement[bool]) -> list[str]:
@@ -30,12 +30,12 @@ def revoke_tokens(connection: Connection, chosen: ColumnElement[bool]) -> list[s
         ids = [token.id for token in tokens]
         connection.execute(delete(TOKENS).where(TOKENS.c.id.in_(_inline(ids))))
         ended += [f"token {token.name!r} of user {token.user}" for token in tokens]
-        ended += _remove_targets(connection, ids)
+        ended += _remove_receivers(connection, ids)
         chosen = TOKENS.c.created_with.in_(_inline(ids))
     return ended
 
 
-def revoke_beyond_role(connection: Connection, user: User) -> list[str]:
+def revoke_beyond_role(connection: Connection, user: UserRecord) -> list[str]:
     """End what the user has created, but could not create with their present role. Returns like ``revoke_tokens``."""
     own = connection.scalars(select(TOKENS.c.id).where(TOKENS.c.user == user.name)).all()
     ended = []
@@ -43,7 +43,7 @@ def revoke_beyond_role(connection: Connection, user: User) -> list[str]:
         ended += revoke_tokens(connection, TOKENS.c.created_with.in_(_inline(own)) & (TOKENS.c.user != user.name))
         _expire_with_creators(connection, own)
     if Permission.OPERATE not in TABLE[user.role]:
-        ended += _remove_targets(connection, own)
+        ended += _remove_receivers(connection, own)
     return ended
 
 
@@ -61,7 +61,7 @@ def _expire_with_creators(connection: Connection, creator_ids: Sequence[str]) ->
         pass
 
 
-def _remove_targets(connection: Connection, token_ids: Sequence[str]) -> list[str]:
+def _remove_receivers(connection: Connection, token_ids: Sequence[str]) -> list[str]:
     chosen = TARGETS.c.created_with.in_(_inline(token_ids))
     names = connection.scalars(select(TARGETS.c.name).where(chosen)).all()
     connection.execute(delete(TARGETS).where(chosen))

@@ -5,17 +5,17 @@ from __future__ import annotations
 from pydantic import TypeAdapter
 from sqlalchemy import Connection, Double, Engine, cast, func, select, update
 
-from orchestrator.adapters.db.engine import reading, writing
+from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.queries import OPEN_STATES
 from orchestrator.adapters.db.statements import insert_new, upsert
 from orchestrator.adapters.db.tables import CHECKPOINTS, JOBS, STORED_ITEMS, USERS
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.experiment_state import SetState
+from orchestrator.core.model.experiment_state import ExperimentState
 from orchestrator.core.model.states import JobState
-from orchestrator.errors import Refused
+from orchestrator.errors import RefusedError
 
-_SET_STATE = TypeAdapter(SetState)
+_SET_STATE = TypeAdapter(ExperimentState)
 _WAITING = (JobState.PENDING.value, JobState.SUSPENDED.value)
 _KEY = ("user", "item")
 
@@ -27,19 +27,19 @@ class SqlStoredBytes:
         self._engine = engine
 
     def total(self, user: str) -> float:
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             return _sum_stored_bytes(connection, user)
 
     def of_item(self, user: str, item: str) -> int:
-        with reading(self._engine) as connection:
+        with read_transaction(self._engine) as connection:
             return connection.scalar(select(STORED_ITEMS.c.bytes).filter_by(user=user, item=item)) or 0
 
     def set(self, user: str, item: str, size: int) -> None:
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             upsert(connection, STORED_ITEMS, [{"user": user, "item": item, "bytes": size}], _KEY)
 
     def add(self, user: str, item: str, size: int) -> None:
-        with writing(self._engine) as connection:
+        with write_transaction(self._engine) as connection:
             insert_new(connection, STORED_ITEMS, [{"user": user, "item": item, "bytes": 0}], _KEY)
             connection.execute(update(STORED_ITEMS).filter_by(user=user, item=item).values(bytes=STORED_ITEMS.c.bytes + size))
 
@@ -49,9 +49,9 @@ def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) ->
     connection.execute(select(USERS.c.name).filter_by(name=job.user).with_for_update())  # so that concurrent submits see each other
     added = job.set_state.parallel if job.set_state else 1
     if problem := limits.explain_full_queue(job.user, _count_waiting_jobs(connection, job.user), added):
-        raise Refused("too_many_jobs", problem)
+        raise RefusedError("too_many_jobs", problem)
     if problem := limits.explain_full_storage(job.user, _sum_stored_bytes(connection, job.user)):
-        raise Refused("storage_limit", problem)
+        raise RefusedError("storage_limit", problem)
 
 
 def _count_waiting_jobs(connection: Connection, user: str) -> int:

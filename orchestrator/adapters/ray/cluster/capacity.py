@@ -19,13 +19,13 @@ MACHINE_ID = Path("/etc/machine-id")
 
 def usable_cpus() -> int:
     """Return the whole cores that affinity and cgroups allow, at least 1."""
-    limits = cgroups.cpu_limits(cgroups.groups(os.getpid(), "cpu"))
+    limits = cgroups.cpu_limits(cgroups.find_cgroups(os.getpid(), "cpu"))
     return max(1, int(min([len(os.sched_getaffinity(0)), *limits])))
 
 
 def usable_memory() -> int:
     """Return the bytes of memory that the machine and cgroups allow."""
-    limits = cgroups.memory_limits(cgroups.memory_groups(os.getpid()))
+    limits = cgroups.memory_limits(cgroups.find_memory_cgroups(os.getpid()))
     return min([int(psutil.virtual_memory().total), *limits])
 
 

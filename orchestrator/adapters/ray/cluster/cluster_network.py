@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from keepstep.client.errors import SettingsError
-from orchestrator.saved_options import Network, load_network
+from orchestrator.saved_options import ClusterNetwork, load_network
 
 PORTS = range(6379, 6479)  # Ray's usual one first. A port that the kernel picks could go to any connection while the cluster is down
 USE_OWN_ADDRESS = "give `--host` the address at which the other machines reach this one (`hostname -I` lists them)"
@@ -27,7 +27,7 @@ def resolve_host(host: str) -> str:
     return address
 
 
-def choose_network(state_dir: Path, host: str) -> Network:
+def choose_network(state_dir: Path, host: str) -> ClusterNetwork:
     """Return the token and port that joined machines know, or new ones. Raises SettingsError if the port is taken."""
     wildcard = "::" if ":" in resolve_host(host) else "0.0.0.0"  # Ray listens at all addresses
     if known := load_network(state_dir):
@@ -36,7 +36,7 @@ def choose_network(state_dir: Path, host: str) -> Network:
         return replace(known, host=host)
     for port in PORTS:
         if _is_free(wildcard, port):
-            return Network(secrets.token_hex(32), port, host)
+            return ClusterNetwork(secrets.token_hex(32), port, host)
     raise SettingsError(f"ray: other programs have all ports from {PORTS[0]} to {PORTS[-1]}; free one for the cluster")
 
 

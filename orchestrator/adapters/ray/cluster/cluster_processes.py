@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import psutil
 
-from orchestrator.adapters.ray.cluster.cluster_record import Cluster
+from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord
 from orchestrator.errors import Unavailable
 from workers.system.processes import CLUSTER_MARK, read_variable
 
@@ -19,26 +19,28 @@ KILL_INTERVAL_S = 0.1
 HEAD = {"gcs_server": "", "raylet": "/sockets/raylet"}  # process name: end of an argument that only the head's process has
 
 
-def find_head(cluster: Cluster) -> dict[str, psutil.Process]:
+def find_head(cluster: ClusterRecord) -> dict[str, psutil.Process]:
     """Return the running processes of the head, by name. The cluster is lost without its control service or this raylet."""
     found = {}
-    for process in own_processes(cluster):
-        command = command_of(process)
+    for process in list_own_processes(cluster):
+        command = read_command_line(process)
         for name, sign in HEAD.items():
             if command and command[0].endswith(f"/{name}") and any(word.endswith(sign) for word in command):
                 found[name] = process
     return found
 
 
-def find_raylets(cluster: Cluster) -> dict[int, psutil.Process]:
+def find_raylets(cluster: ClusterRecord) -> dict[int, psutil.Process]:
     """Return the raylets of the nodes, without the head, by node number."""
-    signs = ((process, re.search(r"/sockets/raylet-(\d+)\b", " ".join(command_of(process)))) for process in own_processes(cluster))
+    signs = (
+        (process, re.search(r"/sockets/raylet-(\d+)\b", " ".join(read_command_line(process)))) for process in list_own_processes(cluster)
+    )
     return {int(sign[1]): process for process, sign in signs if sign is not None and process.name() == "raylet"}
 
 
-def hold_guards(cluster: Cluster, guards: Sequence[int]) -> None:
+def hold_guards(cluster: ClusterRecord, guards: Sequence[int]) -> None:
     """Keep these descriptors open in a process of the cluster, instead of the previous server's. Raises Unavailable."""
-    previous = guard_holders(cluster)
+    previous = list_guard_holders(cluster)
     try:
         subprocess.check_call(
             ["sh", "-c", "sleep infinity </dev/null >/dev/null 2>&1 &"],
@@ -52,8 +54,8 @@ def hold_guards(cluster: Cluster, guards: Sequence[int]) -> None:
     kill_all(previous)
 
 
-def guard_holders(cluster: Cluster) -> set[psutil.Process]:
-    return {process for process in own_processes(cluster) if read_variable(process.pid, GUARD_MARK)}
+def list_guard_holders(cluster: ClusterRecord) -> set[psutil.Process]:
+    return {process for process in list_own_processes(cluster) if read_variable(process.pid, GUARD_MARK)}
 
 
 def kill_all(processes: set[psutil.Process]) -> None:
@@ -63,7 +65,7 @@ def kill_all(processes: set[psutil.Process]) -> None:
     psutil.wait_procs(processes, timeout=KILL_INTERVAL_S)
 
 
-def all_processes(cluster_id: str) -> set[psutil.Process]:
+def list_cluster_processes(cluster_id: str) -> set[psutil.Process]:
     """Return living processes with the cluster's mark, and their descendants, without this process and its ancestors."""
     marked: set[psutil.Process] = set()
     for process in psutil.process_iter():
@@ -76,15 +78,15 @@ def all_processes(cluster_id: str) -> set[psutil.Process]:
     return marked - {caller, *caller.parents()}
 
 
-def own_processes(cluster: Cluster) -> Iterator[psutil.Process]:
+def list_own_processes(cluster: ClusterRecord) -> Iterator[psutil.Process]:
     """Yield the cluster's processes of this user. Others can read its id from folder names, so they could fake Ray's processes."""
-    for process in all_processes(cluster.id):
+    for process in list_cluster_processes(cluster.id):
         with suppress(psutil.NoSuchProcess):
             if process.uids().real == os.getuid():
                 yield process
 
 
-def command_of(process: psutil.Process) -> list[str]:
+def read_command_line(process: psutil.Process) -> list[str]:
     try:
         return process.cmdline()
     except psutil.Error:

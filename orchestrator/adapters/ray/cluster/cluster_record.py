@@ -18,11 +18,11 @@ from workers.system.processes import SHM_ROOT, TMP_ROOT
 
 RECORD = "cluster.json"
 LAST_CLUSTER = "last-cluster.json"  # the record of the cluster that was stopped last
-Labels = Mapping[str, Mapping[str, str]]
+LabelsByNode = Mapping[str, Mapping[str, str]]
 
 
 @dataclass(frozen=True)
-class Cluster:
+class ClusterRecord:
     """An embedded cluster. ``address``: host:port. ``temp_dir``: Ray's files. ``nodes``: without the head. ``cpus_per_node``: None means
     all cores, at least 2. ``labels``: by node name. ``version``: of the KeepStep that started it; 0.1 has left that out.
     ``certificate``: the path of its PEM file; 0.2 has none. ``gpus_per_node``: None means that the nodes divide all GPUs.
@@ -35,7 +35,7 @@ class Cluster:
     nodes: int
     gpus_per_node: int | None = 0
     cpus_per_node: int | None = None
-    labels: Labels = field(default_factory=dict)
+    labels: LabelsByNode = field(default_factory=dict)
     version: str = ""
     certificate: str = ""
     host: str = ""
@@ -44,7 +44,7 @@ class Cluster:
     @property
     def ray_variables(self) -> dict[str, str]:
         """The environment that its processes and drivers must share."""
-        tls = ray_tls.variables_for(Path(self.certificate)) if self.certificate else {ray_tls.USE_TLS: "0"}
+        tls = ray_tls.tls_variables(Path(self.certificate)) if self.certificate else {ray_tls.USE_TLS: "0"}
         return ray_environment(self.token, loopback=not self.host) | tls
 
 
@@ -53,51 +53,51 @@ def own_version() -> str:
     return f"{version('keepstep')} with schema {SCHEMA}"
 
 
-def default_size(last: Cluster, is_joinable: bool) -> Cluster:
+def default_size(last: ClusterRecord, is_joinable: bool) -> ClusterRecord:
     """Return a cluster that has only a size: that of the ``last`` one. One that opens to other machines gets one node with all GPUs."""
-    size = Cluster("", "", "", "", last.nodes, last.gpus_per_node, last.cpus_per_node, last.labels)
+    size = ClusterRecord("", "", "", "", last.nodes, last.gpus_per_node, last.cpus_per_node, last.labels)
     if not is_joinable:
         return replace(size, nodes=max(1, last.nodes))
     return size if last.host else replace(size, nodes=1, gpus_per_node=None)
 
 
-def folders(cluster: Cluster) -> tuple[Path, ...]:
+def cluster_folders(cluster: ClusterRecord) -> tuple[Path, ...]:
     """Return the cluster's folders outside the state folder. Their names are random, so no other user can create them first."""
-    return Path(cluster.temp_dir), shared_memory(cluster.id), temporary_files(cluster.id)
+    return Path(cluster.temp_dir), cluster_shm_folder(cluster.id), cluster_tmp_folder(cluster.id)
 
 
-def shared_memory(cluster_id: str) -> Path:
+def cluster_shm_folder(cluster_id: str) -> Path:
     """Return the folder of a cluster's snapshots and status pages."""
     return Path(f"/dev/shm/ks-{cluster_id}")
 
 
-def temporary_files(cluster_id: str) -> Path:
+def cluster_tmp_folder(cluster_id: str) -> Path:
     """Return the folder for temporary files of a cluster's ranks."""
     return Path(tempfile.gettempdir()) / f"ks-{cluster_id}"  # short: see workers.system.processes.temporary_folder
 
 
-def folder_variables(cluster: Cluster) -> dict[str, str]:
+def folder_variables(cluster: ClusterRecord) -> dict[str, str]:
     """Return the variables that tell the cluster's processes where its folders are."""
-    return {SHM_ROOT: str(shared_memory(cluster.id)), TMP_ROOT: str(temporary_files(cluster.id))}
+    return {SHM_ROOT: str(cluster_shm_folder(cluster.id)), TMP_ROOT: str(cluster_tmp_folder(cluster.id))}
 
 
-def load_cluster(state_dir: Path) -> Cluster | None:
+def load_cluster(state_dir: Path) -> ClusterRecord | None:
     try:
-        return Cluster(**json.loads((state_dir / RECORD).read_text()))
+        return ClusterRecord(**json.loads((state_dir / RECORD).read_text()))
     except FileNotFoundError:
         return None
 
 
-def load_last_cluster(state_dir: Path) -> Cluster:
+def load_last_cluster(state_dir: Path) -> ClusterRecord:
     """Return the newest cluster that did start, lost or stopped. If there was none, return one of the default size."""
     lost = load_cluster(state_dir)
     if lost is not None and lost.address:
         return lost
     with suppress(FileNotFoundError, ValueError, TypeError):
-        return Cluster(**json.loads((state_dir / LAST_CLUSTER).read_text()))
-    return Cluster("", "", "", "", 1)
+        return ClusterRecord(**json.loads((state_dir / LAST_CLUSTER).read_text()))
+    return ClusterRecord("", "", "", "", 1)
 
 
-def save_cluster(state_dir: Path, cluster: Cluster, name: str = RECORD) -> None:
+def save_cluster(state_dir: Path, cluster: ClusterRecord, name: str = RECORD) -> None:
     """Replace the record atomically. Only its owner can read it, because it holds the token."""
     replace_private(state_dir / name, json.dumps(asdict(cluster)).encode())

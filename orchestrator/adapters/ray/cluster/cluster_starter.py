@@ -12,9 +12,9 @@ from pathlib import Path
 from keepstep.client.errors import SettingsError
 from keepstep.common.network.untrusted_peers import TRUSTED_NETWORKS
 from orchestrator.adapters.ray.cluster.capacity import usable_cpus, usable_memory
-from orchestrator.adapters.ray.cluster.cluster_record import Cluster, folder_variables
+from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord, folder_variables
 from workers.preparation import cache, container_engines
-from workers.system.private_files import private_file
+from workers.system.private_files import private_opener
 from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK, SEPARATE_MARK
 
 HEALTH_TIMEOUT = "RAY_health_check_timeout_ms"  # how soon a silent machine counts as lost
@@ -23,11 +23,11 @@ _OBJECT_STORE_BYTES = 200 * 1024**2  # shared by all nodes
 _OBJECT_STORE_MIN_BYTES = 80 * 1024**2  # per node; Ray requires 75 MiB
 
 
-class StartFailed(Exception):
+class ClusterStartError(Exception):
     """Ray did not start. None of its processes are left."""
 
 
-def launch(state_dir: Path, cluster: Cluster, numbers: Iterable[int], limit_s: float) -> str:
+def launch_cluster(state_dir: Path, cluster: ClusterRecord, numbers: Iterable[int], limit_s: float) -> str:
     """Start the head and the nodes ``numbers``, which count from 1. Return the head's address. Raises StartFailed, SettingsError."""
     log_path = state_dir / "cluster.log"
     log_path.unlink(missing_ok=True)
@@ -36,20 +36,20 @@ def launch(state_dir: Path, cluster: Cluster, numbers: Iterable[int], limit_s: f
             output, _ = starter.communicate(timeout=limit_s)
         except subprocess.TimeoutExpired as error:
             starter.kill()
-            raise StartFailed(f"Ray did not start within {limit_s:.0f} s (see {log_path})") from error
+            raise ClusterStartError(f"Ray did not start within {limit_s:.0f} s (see {log_path})") from error
         except BaseException:  # a signal
             starter.kill()
             raise
     if starter.returncode != 0:
         lines = log_path.read_text().strip().splitlines() or [f"exit code {starter.returncode}"]
-        raise StartFailed(f"Ray did not start: {lines[-1]} (see {log_path})")
+        raise ClusterStartError(f"Ray did not start: {lines[-1]} (see {log_path})")
     answer = json.loads(output)
     if "refusal" in answer:
         raise SettingsError(answer["refusal"])
     return str(answer["address"])
 
 
-def begin_nodes(state_dir: Path, cluster: Cluster, numbers: Iterable[int]) -> subprocess.Popen[str]:
+def begin_nodes(state_dir: Path, cluster: ClusterRecord, numbers: Iterable[int]) -> subprocess.Popen[str]:
     wanted = {
         "temp_dir": f"{cluster.temp_dir}/ray",  # Ray makes this folder writable for all users, but they cannot enter its parent
         "address": cluster.address,
@@ -63,7 +63,7 @@ def begin_nodes(state_dir: Path, cluster: Cluster, numbers: Iterable[int]) -> su
         "memory": int(usable_memory() * 0.8 / max(1, cluster.nodes)),
         "object_store": max(_OBJECT_STORE_MIN_BYTES, _OBJECT_STORE_BYTES // (cluster.nodes + 1)),
     }
-    with open(state_dir / "cluster.log", "a", opener=private_file) as log:
+    with open(state_dir / "cluster.log", "a", opener=private_opener) as log:
         return subprocess.Popen(
             [sys.executable, "-P", "-m", STARTER, json.dumps(wanted)],
             stdin=subprocess.DEVNULL,
@@ -76,7 +76,7 @@ def begin_nodes(state_dir: Path, cluster: Cluster, numbers: Iterable[int]) -> su
         )
 
 
-def _environment(state_dir: Path, cluster: Cluster) -> dict[str, str]:
+def _environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str]:
     """Return this process's environment without the server's secrets and settings for other clusters."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "KEEPSTEP_"))}
     own = {

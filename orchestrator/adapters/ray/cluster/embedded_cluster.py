@@ -28,42 +28,42 @@ from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.cluster.cluster_network import choose_network, resolve_host
 from orchestrator.adapters.ray.cluster.cluster_processes import (
     HEAD,
-    all_processes,
-    command_of,
     find_head,
     find_raylets,
-    guard_holders,
     hold_guards,
     is_running,
     kill_all,
-    own_processes,
+    list_cluster_processes,
+    list_guard_holders,
+    list_own_processes,
+    read_command_line,
 )
 from orchestrator.adapters.ray.cluster.cluster_record import (
     LAST_CLUSTER,
     RECORD,
-    Cluster,
-    Labels,
+    ClusterRecord,
+    LabelsByNode,
+    cluster_folders,
+    cluster_shm_folder,
+    cluster_tmp_folder,
     default_size,
     folder_variables,
-    folders,
     load_cluster,
     load_last_cluster,
     own_version,
     save_cluster,
-    shared_memory,
-    temporary_files,
 )
-from orchestrator.adapters.ray.cluster.cluster_starter import STARTER, StartFailed, begin_nodes, launch
-from orchestrator.adapters.ray.cluster.node_drain import name_jobs, putting_back
+from orchestrator.adapters.ray.cluster.cluster_starter import STARTER, ClusterStartError, begin_nodes, launch_cluster
+from orchestrator.adapters.ray.cluster.node_drain import name_jobs, unpark_snapshots
 from orchestrator.adapters.ray.session import START_S
 from orchestrator.errors import Unavailable
-from orchestrator.machine_load import busy
+from orchestrator.machine_load import describe_overload
 from orchestrator.saved_options import save_network
 from workers.agent.state.parking import SnapshotParking
 from workers.system import memory_limits, ray_tls
 from workers.system.private_files import is_own_folder, make_private, remove_own
-from workers.system.processes import remove_home, sweep
-from workers.system.unix_users import of_other_users, remove_as
+from workers.system.processes import clean_up_group, remove_home
+from workers.system.unix_users import list_user_folders, remove_as_user
 
 _log = logging.getLogger(__name__)
 TRIES = 3  # on a busy machine; within START_S seconds
@@ -72,22 +72,26 @@ PARKED = "unsaved"  # in the state folder
 RESTART_INTERVAL_S = 10.0  # at least, between restarts of lost nodes
 
 
-def start(
-    state_dir: Path, nodes: int | None = None, gpus_per_node: int | None = None, cpus_per_node: int | None = None,
-    labels: Labels | None = None, host: str | None = None,
-) -> Cluster:  # fmt: skip
+def start_cluster(
+    state_dir: Path,
+    nodes: int | None = None,
+    gpus_per_node: int | None = None,
+    cpus_per_node: int | None = None,
+    labels: LabelsByNode | None = None,
+    host: str | None = None,
+) -> ClusterRecord:
     """Return the cluster of this state folder, and start it if it does not run. Raises StartFailed, SettingsError.
 
     For sizes that are None, see ``default_size``. Each node can offer all cores of the machine, but gets GPUs of its own. ``host``: the
     address or name at which other machines join.
     """
-    running = find(state_dir)
+    running = find_cluster(state_dir)
     if running is not None:
         return running
     given: dict[str, Any] = {"nodes": nodes, "gpus_per_node": gpus_per_node, "cpus_per_node": cpus_per_node, "labels": labels}
     wanted = default_size(load_last_cluster(state_dir), is_joinable=host is not None)
     wanted = replace(wanted, **{name: value for name, value in given.items() if value is not None})
-    stop(state_dir, keep_snapshots=True)
+    stop_cluster(state_dir, keep_snapshots=True)
     state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     if host is not None:
         network = choose_network(state_dir, host)
@@ -97,17 +101,17 @@ def start(
     for number in range(1, TRIES + 1):
         try:
             return _start(state_dir, wanted, deadline)
-        except StartFailed as error:
-            why = busy()
+        except ClusterStartError as error:
+            why = describe_overload()
             if why is None:
                 raise
             if number == TRIES or time.monotonic() > deadline:
-                raise StartFailed(f"{error}; {why}: close other programs, then try again") from error
+                raise ClusterStartError(f"{error}; {why}: close other programs, then try again") from error
             _log.warning("%s; %s, so KeepStep tries again", error, why)
     raise AssertionError("the last try returns or raises")
 
 
-def _start(state_dir: Path, wanted: Cluster, deadline: float) -> Cluster:
+def _start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> ClusterRecord:
     """Try once to start a cluster, until ``deadline`` (monotonic). Cleans up on failure. Raises StartFailed."""
     # Not in the state folder: the paths of Ray's Unix sockets are limited to 107 bytes.
     temp_dir = tempfile.mkdtemp(prefix="keepstep-", dir="/tmp")
@@ -115,23 +119,24 @@ def _start(state_dir: Path, wanted: Cluster, deadline: float) -> Cluster:
     cluster = replace(wanted, id=cluster_id, token=wanted.token or secrets.token_hex(32), temp_dir=temp_dir, version=own_version())
     save_cluster(state_dir, cluster)
     try:
-        for folder in (shared_memory(cluster.id), temporary_files(cluster.id)):  # now, before other users can learn the name
+        for folder in (cluster_shm_folder(cluster.id), cluster_tmp_folder(cluster.id)):  # now, before other users can learn the name
             make_private(folder)
-        pem = ray_tls.issue_pem(cluster.token, {*ray_tls.own_hosts(), cluster.host} if cluster.host else ray_tls.LOOPBACK_HOSTS)
+        pem = ray_tls.issue_pem(cluster.token, {*ray_tls.list_local_hosts(), cluster.host} if cluster.host else ray_tls.LOOPBACK_HOSTS)
         cluster = replace(cluster, certificate=str(ray_tls.write_pem(state_dir / CERTIFICATE, pem)))
-        with putting_back(open_parking(state_dir, cluster.id), _log.warning):
-            cluster = replace(cluster, address=launch(state_dir, cluster, range(1, cluster.nodes + 1), deadline - time.monotonic()))
+        with unpark_snapshots(open_parking(state_dir, cluster.id), _log.warning):
+            cluster = replace(cluster, address=launch_cluster(state_dir, cluster, range(1, cluster.nodes + 1), deadline - time.monotonic()))
     except BaseException:
-        stop(state_dir, keep_snapshots=True)
+        stop_cluster(state_dir, keep_snapshots=True)
         raise
     save_cluster(state_dir, cluster)
     return cluster
 
 
-def find(state_dir: Path) -> Cluster | None:
+def find_cluster(state_dir: Path) -> ClusterRecord | None:
     """Return the cluster of this state folder if its head's processes run, else None.
 
-    This does not connect to it. A connection may fail because of the caller, and ``start`` kills a cluster that is not found here."""
+    This does not connect to it. A connection may fail because of the caller, and ``start_cluster`` kills a cluster that is not found here.
+    """
     cluster = load_cluster(state_dir)
     return cluster if cluster is not None and cluster.address and len(find_head(cluster)) == len(HEAD) else None
 
@@ -139,14 +144,16 @@ def find(state_dir: Path) -> Cluster | None:
 class EmbeddedCluster:
     """Implements connection.ClusterProvider with the cluster of a state folder.
 
-    ``port_guards``: descriptors of sockets that stay open as long as the cluster's jobs may run. For the other arguments, see ``start``."""
+    ``port_guards``: descriptors of sockets that stay open as long as the cluster's jobs may run. For the other arguments, see
+    ``start_cluster``.
+    """
 
     def __init__(
         self,
         state_dir: Path,
         nodes: int | None = None,
         gpus_per_node: int | None = None,
-        labels: Labels | None = None,
+        labels: LabelsByNode | None = None,
         port_guards: Sequence[int] = (),
         host: str | None = None,
     ) -> None:
@@ -160,8 +167,8 @@ class EmbeddedCluster:
 
     def open(self) -> tuple[str, dict[str, str]]:
         try:
-            cluster = start(self._state_dir, self._nodes, self._gpus, labels=self._labels, host=self._host)
-        except (StartFailed, OSError) as error:
+            cluster = start_cluster(self._state_dir, self._nodes, self._gpus, labels=self._labels, host=self._host)
+        except (ClusterStartError, OSError) as error:
             raise Unavailable(f"ray: {error}") from error
         for name, wanted, has in (("nodes", self._nodes, cluster.nodes), ("gpus-per-node", self._gpus, cluster.gpus_per_node)):
             if wanted not in (None, has):
@@ -184,7 +191,7 @@ class EmbeddedCluster:
         if not self._lost() or time.monotonic() - self._restarted_at < RESTART_INTERVAL_S:
             return
         self._restarted_at, cluster = time.monotonic(), load_cluster(self._state_dir)
-        if cluster is None or any(STARTER in command_of(process) for process in own_processes(cluster)):
+        if cluster is None or any(STARTER in read_command_line(process) for process in list_own_processes(cluster)):
             return  # a previous server already restarts them
         self._raylets = find_raylets(cluster)
         if lost := self._lost():
@@ -201,7 +208,7 @@ class EmbeddedCluster:
         return f"the processes of its head have ended ({', '.join(missing)})" if missing else None
 
 
-def stop(state_dir: Path, keep_snapshots: bool = False) -> bool:
+def stop_cluster(state_dir: Path, keep_snapshots: bool = False) -> bool:
     """End all processes of the cluster and remove its files, except for the record of its size. Returns False if there was no cluster.
 
     ``keep_snapshots``: if it had jobs, their files and the cluster's record stay for the next cluster."""
@@ -209,30 +216,30 @@ def stop(state_dir: Path, keep_snapshots: bool = False) -> bool:
     if cluster is None:
         return False
     keeps = keep_snapshots and _can_pass_on(cluster)
-    holders = guard_holders(cluster)
+    holders = list_guard_holders(cluster)
     # On SIGTERM, Ray's processes wait for each other. We need nothing from their shutdown, so we send SIGKILL.
-    while living := all_processes(cluster.id) - holders:  # repeat: processes may have forked meanwhile
+    while living := list_cluster_processes(cluster.id) - holders:  # repeat: processes may have forked meanwhile
         kill_all(living)
-    for record in temporary_files(cluster.id).glob("job-*"):
-        if is_own_folder(temporary_files(cluster.id)) and is_own_folder(record):  # see ``record_group``
-            sweep(record.name, keeps)  # its cgroup
-    uids = of_other_users(temporary_files(cluster.id)).values()
+    for record in cluster_tmp_folder(cluster.id).glob("job-*"):
+        if is_own_folder(cluster_tmp_folder(cluster.id)) and is_own_folder(record):  # see ``record_group``
+            clean_up_group(record.name, keeps)  # its cgroup
+    uids = list_user_folders(cluster_tmp_folder(cluster.id)).values()
     for uid, cgroup in memory_limits.warm_cgroups().items():
         if uid in uids:
-            memory_limits.remove(cgroup)
-    while living := all_processes(cluster.id):  # the holders end last, when no job can take the port
+            memory_limits.remove_cgroup(cgroup)
+    while living := list_cluster_processes(cluster.id):  # the holders end last, when no job can take the port
         kill_all(living)
     if keeps:
         remove_own(Path(cluster.temp_dir))
         if cluster.address:
             save_cluster(state_dir, cluster, LAST_CLUSTER)
         return True
-    for mark in (*temporary_files(cluster.id).glob("job-*"), *shared_memory(cluster.id).glob("job-*")):
+    for mark in (*cluster_tmp_folder(cluster.id).glob("job-*"), *cluster_shm_folder(cluster.id).glob("job-*")):
         remove_home(mark.name)
-    for folder in folders(cluster):
+    for folder in cluster_folders(cluster):
         remove_own(folder)
-        for users_folder, uid in of_other_users(folder).items():
-            remove_as(uid, [users_folder])
+        for users_folder, uid in list_user_folders(folder).items():
+            remove_as_user(uid, [users_folder])
     (state_dir / CERTIFICATE).unlink(missing_ok=True)
     if cluster.address:  # it did start, so its size is worth remembering
         with suppress(FileNotFoundError):  # a server that lost the cluster may stop it too
@@ -242,8 +249,8 @@ def stop(state_dir: Path, keep_snapshots: bool = False) -> bool:
 
 
 def stop_and_park(state_dir: Path, job_ids: Collection[str] | None, say: Callable[[str], None]) -> None:
-    """Like ``stop``, but the snapshots of these jobs wait in the state folder for the next cluster. None: those of all jobs."""
-    stop(state_dir, keep_snapshots=True)
+    """Like ``stop_cluster``, but the snapshots of these jobs wait in the state folder for the next cluster. None: those of all jobs."""
+    stop_cluster(state_dir, keep_snapshots=True)
     if (cluster := load_cluster(state_dir)) is None:
         return
     parking, is_complete = open_parking(state_dir, cluster.id), True
@@ -258,15 +265,15 @@ def stop_and_park(state_dir: Path, job_ids: Collection[str] | None, say: Callabl
             is_complete = False
             say(f"warning: the snapshots of {job} stay in shared memory: {error}. If this machine reboots now, the job may repeat steps")
     if is_complete:
-        stop(state_dir)
+        stop_cluster(state_dir)
 
 
 def open_parking(state_dir: Path, cluster_id: str) -> SnapshotParking:
     """Return one parking for all local nodes."""
-    return SnapshotParking("local", shared_memory(cluster_id), state_dir / PARKED)
+    return SnapshotParking("local", cluster_shm_folder(cluster_id), state_dir / PARKED)
 
 
-def _can_pass_on(cluster: Cluster) -> bool:
+def _can_pass_on(cluster: ClusterRecord) -> bool:
     """Return whether jobs have left shared memory, and no other user has taken the name of a folder that was cleaned."""
-    shm, tmp = shared_memory(cluster.id), temporary_files(cluster.id)
+    shm, tmp = cluster_shm_folder(cluster.id), cluster_tmp_folder(cluster.id)
     return is_own_folder(shm) and any(shm.glob("job-*")) and (is_own_folder(tmp) or not os.path.lexists(tmp))

@@ -20,13 +20,13 @@ def usable_gpus(variable: str, env: Mapping[str, str], found: int) -> list[str] 
     names = (HIP, CUDA) if variable == HIP else (variable,)  # AMD's runtime reads NVIDIA's variable too
     chosen = next((env[name] for name in names if name in env), None)
     if chosen is not None:
-        return _listed(chosen)
+        return _parse_gpu_list(chosen)
     if variable == HIP and ROCR in env:  # HIP numbers the GPUs that this lower layer shows
-        return [str(number) for number in range(len(_listed(env[ROCR])))]
+        return [str(number) for number in range(len(_parse_gpu_list(env[ROCR])))]
     return [str(number) for number in range(found)] or None
 
 
-def _listed(value: str) -> list[str]:
+def _parse_gpu_list(value: str) -> list[str]:
     """Drivers ignore a list from its first invalid entry on. Slurm sets NoDevFiles."""
     names = [*(name.strip() for name in value.split(",")), ""]
     end = next(at for at, name in enumerate(names) if name in ("", "NoDevFiles") or name.startswith("-"))
@@ -38,7 +38,7 @@ def equal_share(usable: list[str] | None, nodes: int) -> int:
     return len(usable or ()) // max(1, nodes)
 
 
-def shortage(usable: list[str] | None, nodes: int, gpus_per_node: int) -> str | None:
+def explain_gpu_shortage(usable: list[str] | None, nodes: int, gpus_per_node: int) -> str | None:
     """Return why the nodes cannot each have GPUs of their own; None if they can."""
     if usable is None or nodes * gpus_per_node <= len(usable):
         return None

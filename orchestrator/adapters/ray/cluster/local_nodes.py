@@ -17,7 +17,7 @@ from typing import Any
 
 from orchestrator.adapters.ray.cluster import node_processes, session_folder
 from orchestrator.adapters.ray.cluster.capacity import machine_name
-from orchestrator.adapters.ray.cluster.local_gpus import CUDA, HIP, equal_share, gpus_of_node, shortage, usable_gpus
+from orchestrator.adapters.ray.cluster.local_gpus import CUDA, HIP, equal_share, explain_gpu_shortage, gpus_of_node, usable_gpus
 from workers.contract.machines import LOOPBACK
 
 
@@ -31,13 +31,13 @@ def main() -> None:
     os.dup2(2, 1)  # Ray prints to stdout
     variable, usable = (CUDA, None) if wanted["gpus"] == 0 else _gpus()
     gpus = equal_share(usable, wanted["node_count"]) if wanted["gpus"] is None else wanted["gpus"]
-    if not wanted["address"] and (refusal := shortage(usable, len(wanted["nodes"]), gpus)) is not None:
+    if not wanted["address"] and (refusal := explain_gpu_shortage(usable, len(wanted["nodes"]), gpus)) is not None:
         os.write(output, json.dumps({"refusal": refusal}).encode())
         return
     own_gpus = {_name_node(wanted, number): {variable: gpus_of_node(usable, number, gpus)} for number in wanted["nodes"]}
     node_processes.prepare_raylets(own_gpus if gpus else None)
     start = partial(
-        node_processes.start,
+        node_processes.start_ray_node,
         outlives_us=True,
         node_ip_address=wanted["host"] or LOOPBACK,
         memory=wanted["memory"],

@@ -20,13 +20,13 @@ from typing import Any
 
 from orchestrator.adapters.ray import tls
 from orchestrator.adapters.ray.cluster import capacity, node_processes
-from orchestrator.adapters.ray.cluster.node_drain import NodeDrain, park_snapshots, putting_back, read_drain_seconds
+from orchestrator.adapters.ray.cluster.node_drain import NodeDrain, park_snapshots, read_drain_seconds, unpark_snapshots
 from orchestrator.adapters.ray.cluster.session_folder import SessionFolder
 from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.adapters.ray.session import ray_environment
 from orchestrator.errors import Unavailable
 from workers.agent.state.parking import SnapshotParking
-from workers.preparation.cache import chosen_root
+from workers.preparation.cache import cache_root
 from workers.system import ray_tls
 from workers.system.private_files import make_private
 from workers.system.processes import SHM
@@ -38,7 +38,7 @@ SESSIONS = "session_2*"  # Ray's folders, one for each start
 
 
 @dataclass(frozen=True)
-class Machine:
+class MachineOptions:
     """What this machine offers, and how others reach it. None: all that this process may use, but only 80 % of that memory.
 
     ``name``: of its node; None: the host's name. Raises SettingsError if it is invalid.
@@ -58,7 +58,7 @@ class Machine:
 
 
 @dataclass(frozen=True)
-class Offer:
+class OfferedResources:
     """What a running node offers to jobs."""
 
     name: str
@@ -67,10 +67,10 @@ class Offer:
     memory_gb: float
 
 
-def run(
-    machine: Machine,
+def run_ray_node(
+    machine: MachineOptions,
     stop: threading.Event,
-    ready: Callable[[str, Offer], None],
+    ready: Callable[[str, OfferedResources], None],
     say: Callable[[str], None],
     head: str | None = None,
     port: int = 0,
@@ -85,11 +85,11 @@ def run(
         check_reachable(head)
     for name, value in (ray_environment(None) | {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}).items():
         os.environ.setdefault(name, value)  # before Ray is imported
-    parking = SnapshotParking(machine.name or capacity.machine_name(), SHM, chosen_root())
+    parking = SnapshotParking(machine.name or capacity.machine_name(), SHM, cache_root())
     ended = []
     with _folder(machine.temp_dir) as temp_dir:
         tls.prepare_process(head, machine.address, temp_dir.with_name("worker.pem" if head else "head.pem"))
-        with nullcontext() if machine.cpus == 0 else putting_back(parking, say):
+        with nullcontext() if machine.cpus == 0 else unpark_snapshots(parking, say):
             node = _start(machine, str(temp_dir), head, port)
         try:
             folder = SessionFolder(temp_dir.parent, Path(node.get_session_dir_path()))
@@ -122,12 +122,14 @@ def _is_away(head: str) -> bool:
     return False
 
 
-def _read_offer(machine: Machine, node: Any) -> Offer:
+def _read_offer(machine: MachineOptions, node: Any) -> OfferedResources:
     found = node.get_resource_and_label_spec()
-    return Offer(machine.name or capacity.machine_name(), int(found.num_cpus), int(found.num_gpus), round(found.memory / 2**30, 1))
+    return OfferedResources(
+        machine.name or capacity.machine_name(), int(found.num_cpus), int(found.num_gpus), round(found.memory / 2**30, 1)
+    )
 
 
-def _start(machine: Machine, temp_dir: str, head: str | None, port: int) -> Any:
+def _start(machine: MachineOptions, temp_dir: str, head: str | None, port: int) -> Any:
     from ray._private import services
 
     node_processes.prepare_raylets()
@@ -135,7 +137,7 @@ def _start(machine: Machine, temp_dir: str, head: str | None, port: int) -> Any:
     memory = capacity.usable_memory() * 0.8 if machine.memory_gb is None else machine.memory_gb * 2**30
     place = {"gcs_server_port": port} if head is None else {"gcs_address": head}
     try:
-        return node_processes.start(
+        return node_processes.start_ray_node(
             outlives_us=False,
             node_ip_address=address,
             node_name=machine.name or capacity.machine_name(),

@@ -21,11 +21,11 @@ import psutil
 from keepstep.client.errors import SettingsError
 from keepstep.common.formatting.units import format_names
 from orchestrator.adapters.ray.cluster.cluster_processes import is_running
-from orchestrator.adapters.ray.existing_cluster import Existing
+from orchestrator.adapters.ray.existing_cluster import ExistingCluster
 from workers.agent.state.parking import SnapshotParking
 from workers.contract.names import JOB
 from workers.system.background import start_thread
-from workers.system.processes import AGENT_MARK, group_processes, read_variable
+from workers.system.processes import AGENT_MARK, list_group_processes, read_variable
 from workers.system.ray_settings import RAYLET_PID
 from workers.system.shutdown_notices import TIMEOUT_S, ShutdownNotices
 
@@ -70,7 +70,7 @@ def park_snapshots(parking: SnapshotParking, saved: set[str], may_go_on: Callabl
 
     ended_by = checked_at + RANKS_END_S
     for folder in parking.find_unsaved(saved):
-        while (pids := group_processes(folder.path.name)) and time.monotonic() < ended_by:
+        while (pids := list_group_processes(folder.path.name)) and time.monotonic() < ended_by:
             time.sleep(POLL_S)
         job = name_jobs([folder.key])
         if any(map(_has_worker, pids)):
@@ -94,7 +94,7 @@ def _has_worker(pid: int) -> bool:
 
 
 @contextmanager
-def putting_back(parking: SnapshotParking, say: Callable[[str], None]) -> Iterator[None]:
+def unpark_snapshots(parking: SnapshotParking, say: Callable[[str], None]) -> Iterator[None]:
     """Bring parked snapshots back for a start. If that fails, they also stay on disk, because nothing would park them again."""
     returned = []
     for folder in parking.list_parked():
@@ -144,14 +144,14 @@ class NodeDrain:
         if self._node.dead_processes():
             return "Ray has ended here. Send SIGTERM only to the main process"
         silent_s = now - self._heard_at
-        if silent_s > SILENT_S or (silent_s > TIMEOUT_S and Existing(self._node.gcs_address).gone()):
+        if silent_s > SILENT_S or (silent_s > TIMEOUT_S and ExistingCluster(self._node.gcs_address).gone()):
             return "the cluster's head does not answer"
         return None
 
     def _watch(self) -> None:
         from ray.exceptions import RayError
 
-        notices, reservations = ShutdownNotices(self._node.get_gcs_client()), _Reservations(self._node)
+        notices, reservations = ShutdownNotices(self._node.get_gcs_client()), _ReservationCache(self._node)
         needed_at = time.monotonic()
         while not self._is_over.is_set():
             try:
@@ -176,7 +176,7 @@ class NodeDrain:
         self._awaited = groups
 
 
-class _Reservations:
+class _ReservationCache:
     """The reservations on a node, or all for the head. Ray can only list those of the whole cluster, so we do that seldom."""
 
     def __init__(self, node: Any) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from orchestrator.adapters.ray.cluster import worker_template
 from orchestrator.errors import Unavailable
-from workers.health.admission import check_versions, own_versions, run_check
+from workers.health.admission import check_versions, local_versions, run_check
 
 VERSIONS_KEY, NAMESPACE = b"versions", b"keepstep"  # in the embedded cluster's head, so that a machine can rejoin without the server
 # A raylet starts two Python helpers, for metrics and runtime environments. We need neither, and the raylet exits if they take longer than
@@ -23,7 +23,7 @@ HELPERS = {
 }
 
 
-def start(outlives_us: bool, **parameters: Any) -> Any:
+def start_ray_node(outlives_us: bool, **parameters: Any) -> Any:
     """Start a node and return it as a ``ray._private.node.Node``. Without ``gcs_address``, it is the head of a new cluster.
 
     ``outlives_us``: whether its processes survive this one. ``parameters``: of RayParams. Raises RuntimeError if the raylet exits.
@@ -43,7 +43,7 @@ def start(outlives_us: bool, **parameters: Any) -> Any:
         def start_ray_processes(self) -> None:
             """Start the processes and wait for the raylet. Ray itself waits 30 s, too short for a slow one and too long for a dead one."""
             if self.head and outlives_us:
-                self.get_gcs_client().internal_kv_put(VERSIONS_KEY, json.dumps(own_versions()).encode(), True, NAMESPACE)
+                self.get_gcs_client().internal_kv_put(VERSIONS_KEY, json.dumps(local_versions()).encode(), True, NAMESPACE)
             super().start_ray_processes()
             _wait_for_raylet(self)
 
@@ -80,7 +80,7 @@ def _wait_for_raylet(node: Any) -> None:
 
 
 def prepare_raylets(variables: Mapping[str, Mapping[str, str]] | None = None) -> None:
-    """Make this process start raylets without the helpers that ``HELPERS`` replaces. Call this once, before ``start``.
+    """Make this process start raylets without the helpers that ``HELPERS`` replaces. Call this once, before ``start_ray_node``.
 
     ``variables``: by node name, additions to the environment of its raylet and workers."""
     from ray._private import services

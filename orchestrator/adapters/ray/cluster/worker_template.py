@@ -24,7 +24,7 @@ PRELOAD = "workers.coordinator.preload"
 FORK_S = 30.0  # the template may still import; then a worker starts without it
 _OFFER, _ACCEPT = b"?", b"!"  # so that a late fork does not become a second worker with the same id
 _PR_SET_PDEATHSIG = 1
-Stamp = tuple[int, int, int] | None  # of a file; None if it is missing
+ModuleStamp = tuple[int, int, int] | None  # of a file; None if it is missing
 
 
 def main() -> None:
@@ -95,7 +95,7 @@ def _run_template(listener: socket.socket, preload: str) -> None:
     sys.modules[preload].renew()
 
 
-def _serve(listener: socket.socket, environment: set[str], stamps: dict[str, Stamp]) -> list[str]:
+def _serve(listener: socket.socket, environment: set[str], stamps: dict[str, ModuleStamp]) -> list[str]:
     """Fork for each request. Returns only in the forks, with their arguments."""
     program_words = len(sys.orig_argv) - len(sys.argv) + 1
     while True:
@@ -141,14 +141,14 @@ def _read_words(pid: int | str, name: str) -> list[str]:
         return os.fsdecode(file.read()).split("\0")[:-1]
 
 
-def _stamp_modules(began_ns: int) -> dict[str, Stamp]:
+def _stamp_modules(began_ns: int) -> dict[str, ModuleStamp]:
     """A file that has changed since the imports began gets None, so the next request finds the template outdated."""
     paths = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
     stamps = {path: _stamp(path) for path in (*paths, *sys.path) if path}  # a folder shows new packages
     return {path: None if stamp and began_ns <= stamp[2] <= time.time_ns() else stamp for path, stamp in stamps.items()}
 
 
-def _stamp(path: str) -> Stamp:
+def _stamp(path: str) -> ModuleStamp:
     try:
         info = os.stat(path)
     except OSError:

@@ -14,14 +14,14 @@ from typing import Any
 POLL_INTERVAL_S = 0.05
 BATCH = 20  # groups per task; some have processes that take seconds to end
 KEPT_RESULTS = 200  # of one node; a caller that returns for an older one gets a new cleanup
-Survivors = dict[str, list[int]]  # group or cleanup site: pids that survived SIGKILL
+SurvivingPids = dict[str, list[int]]  # group or cleanup site: pids that survived SIGKILL
 
 
-class NodeQueue:
+class CleanupQueue:
     """The cleanups of one node. ``begin`` starts a task for some groups. ``result`` returns its survivors by group, or None while it runs,
     and raises if it failed. Not thread-safe."""
 
-    def __init__(self, begin: Callable[[list[str]], Any], result: Callable[[Any], Survivors | None]) -> None:
+    def __init__(self, begin: Callable[[list[str]], Any], result: Callable[[Any], SurvivingPids | None]) -> None:
         self._begin, self._result = begin, result
         self._waiting: dict[str, None] = {}  # an ordered set
         self._task: tuple[Any, list[str]] | None = None
@@ -58,15 +58,15 @@ class NodeQueue:
         return result
 
 
-class Sweeps:
-    """The cleanups of all nodes. ``begin(site, keys)`` and ``result``: see ``NodeQueue``."""
+class ClusterCleanup:
+    """The cleanups of all nodes. ``begin(site, keys)`` and ``result``: see ``CleanupQueue``."""
 
-    def __init__(self, begin: Callable[[str, list[str]], Any], result: Callable[[Any], Survivors | None]) -> None:
+    def __init__(self, begin: Callable[[str, list[str]], Any], result: Callable[[Any], SurvivingPids | None]) -> None:
         self._begin, self._result = begin, result
-        self._nodes: dict[str, NodeQueue] = {}
+        self._nodes: dict[str, CleanupQueue] = {}
         self._lock = threading.Lock()
 
-    def sweep(self, key: str, sites: Collection[str], limit_s: float) -> tuple[Survivors, list[str]]:
+    def sweep(self, key: str, sites: Collection[str], limit_s: float) -> tuple[SurvivingPids, list[str]]:
         """Clean up the group ``<job>.<attempt>`` on these nodes. Return pids that survived SIGKILL, by site, and the late nodes.
 
         Late nodes did not finish within ``limit_s``. Their tasks continue, and the next call for this group waits for the same tasks."""
@@ -74,7 +74,7 @@ class Sweeps:
         with self._lock:
             for site in sites:
                 self._node(site).request(key)
-        survivors, late = Survivors(), list(sites)
+        survivors, late = SurvivingPids(), list(sites)
         while True:
             with self._lock:
                 results = {site: self._node(site).poll(key) for site in late}
@@ -84,7 +84,7 @@ class Sweeps:
                 return survivors, late
             time.sleep(POLL_INTERVAL_S)
 
-    def _node(self, site: str) -> NodeQueue:
+    def _node(self, site: str) -> CleanupQueue:
         if site not in self._nodes:
-            self._nodes[site] = NodeQueue(lambda keys: self._begin(site, keys), self._result)
+            self._nodes[site] = CleanupQueue(lambda keys: self._begin(site, keys), self._result)
         return self._nodes[site]

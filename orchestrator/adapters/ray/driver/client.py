@@ -26,7 +26,7 @@ import psutil
 from orchestrator.adapters.ray.driver.requests import DriverRequest, Response
 from orchestrator.errors import Unavailable
 from workers.contract.health import NO_WARMING, WarmPolicy
-from workers.system.private_files import private_file
+from workers.system.private_files import private_opener
 
 _EXITED = "ray: the driver process exited; KeepStep is starting a new one"
 PROGRAM = ["-P", "-m", "orchestrator.adapters.ray.driver.program"]
@@ -50,7 +50,7 @@ class ClusterAddress:
     warm: WarmPolicy = NO_WARMING
 
 
-class Driver:
+class DriverClient:
     """A driver process. Calls ``wake`` when an observed group has news, and ``ended`` when the process exits on its own."""
 
     def __init__(self, cluster: ClusterAddress, log: Path, wake: Callable[[], None], ended: Callable[[], None]) -> None:
@@ -64,7 +64,7 @@ class Driver:
         self._silence = (-1, 0.0)  # messages received before it, monotonic start time; the next message ends the silence
         ours, theirs = socket.socketpair()
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_S, 0))
-        with theirs, open(log, "ab", opener=private_file) as output:
+        with theirs, open(log, "ab", opener=private_opener) as output:
             output.truncate(0)
             self._process = subprocess.Popen(
                 [sys.executable, *PROGRAM, str(theirs.fileno())],

@@ -22,12 +22,12 @@ from typing import Any
 import ray
 from ray._private.state import actors
 
-from keepstep.frameworks.registry import base_of
-from orchestrator.adapters.ray.driver.cleanup import Sweeps
-from orchestrator.adapters.ray.driver.orphans import Orphans
-from orchestrator.adapters.ray.session import answer
+from keepstep.frameworks.registry import base_framework
+from orchestrator.adapters.ray.driver.cleanup import ClusterCleanup
+from orchestrator.adapters.ray.driver.orphans import OrphanFinder
+from orchestrator.adapters.ray.session import call_with_timeout
 from orchestrator.adapters.ray.tls import check_certificates_for_unix_user
-from orchestrator.core.model.entities import GroupView, Presence
+from orchestrator.core.model.entities import GroupPresence, GroupView
 from orchestrator.errors import LeaseLost, Unavailable
 from workers.agent.address import NodeGone
 from workers.contract.execs import ExecOrder
@@ -38,9 +38,9 @@ from workers.contract.names import JOB, agent_name, coordinator_name, group_key
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.actor import Coordinator
-from workers.coordinator.agent_actors import make_agent, release, reserve, reserved
-from workers.coordinator.arguments import Pickled, cut
-from workers.system.node_tasks import cleanup_site, living_sites, make_remote, start_on_node
+from workers.coordinator.agent_actors import list_reserved_nodes, make_agent, release_node, reserve_node
+from workers.coordinator.arguments import PickledArgument, split_arguments
+from workers.system.node_tasks import cleanup_site, list_cleanup_sites, make_remote, start_on_node
 from workers.system.processes import clean_up_groups
 
 _log = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ _GROUP = re.compile(rf"({JOB})\.(\d+)\.")
 
 
 class RayGroups:
-    """Implements orchestrator.ports.Groups; needs ``session.connect``. Calls ``wake`` when an observed group has news.
+    """Implements orchestrator.ports.GroupBackend; needs ``session.connect``. Calls ``wake`` when an observed group has news.
 
     Calls to coordinators name their arguments. Ray cannot load the class of an older one, and then refuses positional ones."""
 
@@ -74,9 +74,9 @@ class RayGroups:
         """``here``: the whole cluster runs on this machine, so orphans can be cleaned up without Ray tasks."""
         self._wake, self._warm = wake, warm
         self._reservations: tuple[list[str], float] = [], 0.0  # their names, and until when these serve
-        self._orphans = Orphans(namespace, here)
-        begin, result = (_begin_here, _done_here) if here else (_begin_sweep, _swept)
-        self._sweeps = {keep: Sweeps(partial(begin, keep), result) for keep in (False, True)}  # by whether snapshots stay
+        self._orphans = OrphanFinder(namespace, here)
+        begin, result = (_begin_here, _done_here) if here else (_begin_cleanup, _poll_cleanup)
+        self._sweeps = {keep: ClusterCleanup(partial(begin, keep), result) for keep in (False, True)}  # by whether snapshots stay
         self._placed: dict[str, set[str]] = {}  # group being removed: its nodes, because its placement groups are removed first
         self._holding: dict[str, set[str]] = {}  # group: the nodes of its copy holders, which have no placement group
         self._killed: dict[str, float] = {}  # group of which only killed processes are left: monotonic time since then
@@ -84,7 +84,7 @@ class RayGroups:
         self._awaited: dict[tuple[str, int], tuple[Any, int]] = {}  # group: pending call for its next news, number of the last news
 
     def observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
-        return answer(lambda: self._observe(keys, fence), REPORT_S + 3.0)
+        return call_with_timeout(lambda: self._observe(keys, fence), REPORT_S + 3.0)
 
     def _observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
         # Coordinators that responded last time are called directly, which works even while Ray's control service hangs. All others are
@@ -100,15 +100,15 @@ class RayGroups:
                 asked[coordinator.report.remote(fence=fence)] = key
                 coordinators[key] = coordinator
             else:
-                placed = key in exists and reserved(group_key(*key))
-                views[key] = GroupView(Presence.SILENT if placed else Presence.ABSENT)
+                placed = key in exists and list_reserved_nodes(group_key(*key))
+                views[key] = GroupView(GroupPresence.SILENT if placed else GroupPresence.ABSENT)
         done, _ = ray.wait(list(asked), num_returns=len(asked), timeout=REPORT_S) if asked else ([], [])
         for ref, key in asked.items():
-            views[key] = GroupView(Presence.SILENT)
+            views[key] = GroupView(GroupPresence.SILENT)
             if ref in done:
-                with contextlib.suppress(ray.exceptions.RayError), _fenced():
-                    views[key] = GroupView(Presence.PRESENT, ray.get(ref))
-        self._answered = {key: coordinator for key, coordinator in coordinators.items() if views[key].presence is Presence.PRESENT}
+                with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
+                    views[key] = GroupView(GroupPresence.PRESENT, ray.get(ref))
+        self._answered = {key: coordinator for key, coordinator in coordinators.items() if views[key].presence is GroupPresence.PRESENT}
         self._await_news(self._answered)
         return views
 
@@ -130,7 +130,7 @@ class RayGroups:
 
     def existing(self, spared: Collection[str] = ()) -> set[tuple[str, int]]:
         """Return (job id, attempt) of every group that still has anything in Ray or on a node. ``spared``: see Orphans."""
-        return answer(lambda: self._existing_in_ray(may_lag=True) | _keys(f"{key}." for key in self._orphans.groups(spared)))
+        return call_with_timeout(lambda: self._existing_in_ray(may_lag=True) | _keys(f"{key}." for key in self._orphans.groups(spared)))
 
     def _existing_in_ray(self, may_lag: bool = False) -> set[tuple[str, int]]:
         """``may_lag``: new reservations may be missing. Ray lists all that it ever had, which gets too slow for each pass."""
@@ -145,13 +145,13 @@ class RayGroups:
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         if spec.unix_user and not spec.unix_user.optional:
             check_certificates_for_unix_user()
-        warm = base_of(spec.framework) in self._warm.frameworks
-        answer(lambda: self._create(replace(spec, warm=warm), secrets, fence), 10.0 + NODE_S * len(spec.nodes))
+        warm = base_framework(spec.framework) in self._warm.frameworks
+        call_with_timeout(lambda: self._create(replace(spec, warm=warm), secrets, fence), 10.0 + NODE_S * len(spec.nodes))
 
     def _create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         if _coordinator(spec.key) is not None:  # it may have released some of these nodes by now
             return
-        _each(partial(reserve, spec), spec.nodes)
+        _call_for_each_node(partial(reserve_node, spec), spec.nodes)
         make_remote(Coordinator).options(
             name=coordinator_name(spec.key),
             lifetime="detached",
@@ -161,8 +161,8 @@ class RayGroups:
             max_restarts=-1,
             max_task_retries=0,
             max_concurrency=1000,
-        ).remote(*cut(spec, secrets, fence))
-        pickled = Pickled(spec)
+        ).remote(*split_arguments(spec, secrets, fence))
+        pickled = PickledArgument(spec)
         for node in spec.nodes[:HEAD_START]:  # saves time: the coordinator makes missing agents, but its own process must start first
             with contextlib.suppress(NodeGone):
                 make_agent(pickled, node, secrets)
@@ -171,11 +171,11 @@ class RayGroups:
         def ask() -> None:
             coordinator = _coordinator(spec.key)
             if coordinator is not None:
-                with contextlib.suppress(ray.exceptions.RayError), _fenced():
+                with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
                     call = coordinator.revise.remote(revision=spec.revision, restart=spec.restart, secrets=secrets, fence=fence)
                     ray.get(call, timeout=REPORT_S)
 
-        answer(ask, REPORT_S + 2.0)
+        call_with_timeout(ask, REPORT_S + 2.0)
 
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
         if grant.copy_holder is not None:  # its agent may be dead by the time of the removal
@@ -185,23 +185,23 @@ class RayGroups:
             coordinator = _coordinator(spec.key)
             if coordinator is not None:
                 for place in grant.nodes:
-                    reserve(spec, place)
-                with contextlib.suppress(ray.exceptions.RayError), _fenced():
+                    reserve_node(spec, place)
+                with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
                     ray.get(coordinator.grant.remote(grant=grant, fence=fence), timeout=REPORT_S)
 
-        answer(ask, 10.0)
+        call_with_timeout(ask, 10.0)
 
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         def ask() -> None:
             coordinator = _coordinator(group_key(job_id, attempt))
             if coordinator is not None:
-                with contextlib.suppress(ray.exceptions.RayError), _fenced():
+                with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
                     try:
                         ray.get(coordinator.end.remote(grace_s=grace_s, save=save, fence=fence, will_resume=will_resume), timeout=REPORT_S)
                     except TypeError:  # a coordinator of 0.2
                         ray.get(coordinator.end.remote(grace_s=grace_s, save=save, fence=fence), timeout=REPORT_S)
 
-        answer(ask, REPORT_S + 2.0)
+        call_with_timeout(ask, REPORT_S + 2.0)
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         return str(self._request(job_id, attempt, "drill", fault=fault, rank=rank))
@@ -232,7 +232,7 @@ class RayGroups:
                 raise Unavailable(f"the command's node did not respond: {error}") from error
             raise ValueError("the command was ended, because the job has stopped or left its node; `keepstep get` shows the job's state")
 
-        return answer(ask, EXEC_S + 2.0)
+        return call_with_timeout(ask, EXEC_S + 2.0)
 
     def _request(self, job_id: str, attempt: int, method: str, **arguments: object) -> Any:
         """Pass a user's request to the coordinator. Raises ValueError with its refusal."""
@@ -250,19 +250,19 @@ class RayGroups:
             except ray.exceptions.RayError as error:
                 raise Unavailable(f"the job's coordinator did not respond: {error}") from error
 
-        return answer(ask, DRILL_S + 2.0)
+        return call_with_timeout(ask, DRILL_S + 2.0)
 
     def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
-        return answer(lambda: self._remove(group_key(job_id, attempt), fence, keep_snapshots), CLOSE_S + 25.0)
+        return call_with_timeout(lambda: self._remove(group_key(job_id, attempt), fence, keep_snapshots), CLOSE_S + 25.0)
 
     def _remove(self, key: str, fence: int, keep_snapshots: bool) -> bool:
         coordinator = _coordinator(key)
-        places = reserved(key)
+        places = list_reserved_nodes(key)
         self._placed.setdefault(key, set()).update(place.node_id for place in places)
         self._holding.setdefault(key, set()).update(_find_copy_holders(key, places))  # first, because ``close`` ends them
         clean = False
         if coordinator is not None and _has_started(coordinator):
-            with contextlib.suppress(ray.exceptions.RayError), _fenced():
+            with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
                 try:
                     clean = ray.get(coordinator.close.remote(fence=fence, keep_snapshots=keep_snapshots), timeout=CLOSE_S)
                 except TypeError:  # a coordinator of 0.2
@@ -271,12 +271,12 @@ class RayGroups:
             ray.kill(coordinator)
         for actor in _agents(key):
             ray.kill(actor)
-        _each(partial(release, key), places)
+        _call_for_each_node(partial(release_node, key), places)
         if not clean:
             self._sweep(key, self._placed.get(key, set()), keep_snapshots)
         deadline = time.monotonic() + 5.0
         while time.monotonic() < deadline:
-            if _coordinator(key) is None and not _agents(key) and not reserved(key):
+            if _coordinator(key) is None and not _agents(key) and not list_reserved_nodes(key):
                 self._orphans.removed(key)
                 self._killed.pop(key, None)
                 self._placed.pop(key, None)
@@ -303,7 +303,7 @@ class RayGroups:
             _log.warning("group %s counts as ended, although %s", key, "; ".join(killed))
 
 
-def _each(call: Callable[[NodePlace], None], places: Sequence[NodePlace]) -> None:
+def _call_for_each_node(call: Callable[[NodePlace], None], places: Sequence[NodePlace]) -> None:
     """Make a call to Ray for each node, several at a time. Raises the first error."""
     with ThreadPoolExecutor(8, "nodes") as pool:
         list(pool.map(call, places))
@@ -340,14 +340,14 @@ def _done_here(task: Future[dict[str, list[int]]]) -> dict[str, list[int]] | Non
     return task.result() if task.done() else None
 
 
-def _begin_sweep(keep_snapshots: bool, site: str, keys: list[str]) -> Any:
-    node = living_sites().get(site)
+def _begin_cleanup(keep_snapshots: bool, site: str, keys: list[str]) -> Any:
+    node = list_cleanup_sites().get(site)
     if node is None:
         raise Unavailable(f"node {site} has just left the cluster")
     return start_on_node(node, clean_up_groups, keys, *([True] if keep_snapshots else []))  # nodes of 0.2 take only the keys
 
 
-def _swept(task: Any) -> dict[str, list[int]] | None:
+def _poll_cleanup(task: Any) -> dict[str, list[int]] | None:
     try:
         return ray.get(task) if ray.wait([task], timeout=0)[0] else None
     except (ray.exceptions.TaskUnschedulableError, ray.exceptions.NodeDiedError, ray.exceptions.WorkerCrashedError):
@@ -355,7 +355,7 @@ def _swept(task: Any) -> dict[str, list[int]] | None:
 
 
 @contextlib.contextmanager
-def _fenced() -> Iterator[None]:
+def _translate_stale_server() -> Iterator[None]:
     """Raise LeaseLost if a coordinator refuses this server because another one leads."""
     try:
         yield

@@ -28,30 +28,30 @@ CALL_S = 2.0
 ADDING_CHECK_S = 0.5
 
 
-class Refill(NamedTuple):
+class RefillState(NamedTuple):
     """``due_at``: when a node gets its next worker; None while it has one. ``used``: the pids of its workers that have run something."""
 
     due_at: float | None = None
     used: frozenset[int] = frozenset()
 
 
-def refill(before: Refill, idle: int, used: frozenset[int], has_job: bool, now: float) -> tuple[bool, Refill]:
+def decide_refill(before: RefillState, idle: int, used: frozenset[int], has_job: bool, now: float) -> tuple[bool, RefillState]:
     """Return whether to start a worker on a node with ``idle`` unused ones, and what to remember. PURE."""
     if idle:
-        return False, Refill(None, used)
+        return False, RefillState(None, used)
     due_at = before.due_at
     if due_at is None or used - before.used:  # the worker that we asked for may have come and been taken between two checks
         due_at = now + (REFILL_DELAY_S if has_job else 0)
-    return now >= due_at, Refill(now + WORKER_START_S if now >= due_at else due_at, used)
+    return now >= due_at, RefillState(now + WORKER_START_S if now >= due_at else due_at, used)
 
 
-def skip_delay(known: Refill, now: float) -> Refill:
+def skip_delay(known: RefillState, now: float) -> RefillState:
     """Make a refill due that only waits for its job to start. One whose worker may be starting keeps its time. PURE."""
     is_delayed = known.due_at is not None and known.due_at <= now + REFILL_DELAY_S
     return known._replace(due_at=now) if is_delayed else known
 
 
-def may_rest(refills: Iterable[Refill], since_event_s: float) -> bool:
+def may_rest(refills: Iterable[RefillState], since_event_s: float) -> bool:
     """Return whether the next check can wait for an event. PURE."""
     return since_event_s >= ALERT_S and all(one.due_at is None for one in refills)
 
@@ -65,7 +65,7 @@ class IdleWorkers:
     def __init__(self, leads: Callable[[], bool], activity: threading.Event, job_ends: threading.Event) -> None:
         self._leads, self._activity, self._job_ends = leads, activity, job_ends
         self._event_at = time.monotonic()
-        self._refills: dict[str, Refill] = {}  # by node id
+        self._refills: dict[str, RefillState] = {}  # by node id
         threading.Thread(target=self._run, name="idle-workers", daemon=True).start()
 
     def _run(self) -> None:
@@ -95,8 +95,8 @@ class IdleWorkers:
             self._activity.clear()
             self._event_at = time.monotonic()
 
-    def _tend(self, node: dict[str, Any], at_once: bool) -> Refill:
-        known = self._refills.get(node["NodeID"], Refill())
+    def _tend(self, node: dict[str, Any], at_once: bool) -> RefillState:
+        known = self._refills.get(node["NodeID"], RefillState())
         return _refill_node(node, skip_delay(known, time.monotonic()) if at_once else known, at_once=at_once)
 
 
@@ -105,13 +105,13 @@ def add_worker(node_id: str, cancelled: threading.Event) -> None:
     import ray
 
     node = next((node for node in ray.nodes() if node["NodeID"] == node_id), None)
-    known, deadline = Refill(due_at=0.0), time.monotonic() + WORKER_START_S
+    known, deadline = RefillState(due_at=0.0), time.monotonic() + WORKER_START_S
     while node and known.due_at is not None and time.monotonic() < deadline and not cancelled.wait(ADDING_CHECK_S):
         known = _refill_node(node, known, reserved=1)
 
 
-def _refill_node(node: dict[str, Any], known: Refill, reserved: int = 0, at_once: bool = False) -> Refill:
-    """Apply ``refill`` to the unused workers beyond the ``reserved`` ones, once those exist."""
+def _refill_node(node: dict[str, Any], known: RefillState, reserved: int = 0, at_once: bool = False) -> RefillState:
+    """Apply ``decide_refill`` to the unused workers beyond the ``reserved`` ones, once those exist."""
     import ray
     from ray._common.network_utils import build_address
     from ray._private.grpc_utils import grpc, init_grpc_channel
@@ -129,7 +129,7 @@ def _refill_node(node: dict[str, Any], known: Refill, reserved: int = 0, at_once
             used, has_job = frozenset(one.pid for one in ours if one.num_executed_tasks), any(one.used_resources for one in ours)
             if (idle := len(ours) - len(used) - reserved) < 0:
                 return known
-            start, known = refill(known, idle, used, has_job and not at_once, time.monotonic())
+            start, known = decide_refill(known, idle, used, has_job and not at_once, time.monotonic())
             if start:
                 request = PrestartWorkersRequest(language=PYTHON, job_id=job, keep_alive_duration_secs=KEEP_S, num_workers=1)
                 raylet.PrestartWorkers(request, timeout=CALL_S)

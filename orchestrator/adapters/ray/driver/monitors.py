@@ -16,19 +16,19 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Any
 
-from orchestrator.adapters.ray.session import answer
+from orchestrator.adapters.ray.session import call_with_timeout
 from orchestrator.core.nodes.names import HEAD, name_of_raylet
 from orchestrator.errors import Unavailable
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport, WarmPolicy
 from workers.health import machine_reports, storage_proof
-from workers.health.admission import proven_offset
-from workers.health.check_runner import agreed, combined, longest_s
+from workers.health.admission import min_clock_offset
+from workers.health.check_runner import checks_timeout_s, combine_rank_results, negotiate_rendezvous
 from workers.health.checks import pairing
-from workers.health.monitor import Answer, NodeMonitor, conditions_in
-from workers.health.monitor_state import load
+from workers.health.monitor import Answer, NodeMonitor, list_all_conditions
+from workers.health.monitor_state import load_monitor_state
 from workers.health.recording import Recording
 from workers.health.rules import HealthConfig
-from workers.health.tracking import Rules, warning
+from workers.health.tracking import HealthRules, make_warning
 from workers.system.node_tasks import start_on_node
 
 _log = logging.getLogger(__name__)
@@ -41,11 +41,11 @@ RESTART_DELAYS_S = (0.0, 2.0, 10.0, 60.0)  # by failures in a row
 RESPONSE_S = 30.0
 SILENT = "MonitorSilent"
 NAME_SHARED = "NameShared"
-Listing = tuple[float, Sequence[Mapping[str, Any]]]
+RayNodeListing = tuple[float, Sequence[Mapping[str, Any]]]
 
 
 @dataclass(frozen=True)
-class Wanted:
+class MonitorSettings:
     """The arguments of the last call to ``reports``. ``at``: monotonic."""
 
     config: HealthConfig
@@ -56,7 +56,7 @@ class Wanted:
 
 
 @dataclass
-class Watched:
+class MonitoredNode:
     """One start of a node, and its monitor. Times are monotonic."""
 
     name: str
@@ -82,23 +82,23 @@ def common_offset(offsets: list[float]) -> float:
     return statistics.median([0.0, *offsets]) if len(offsets) > 1 else 0.0
 
 
-def report_machine(workers: Sequence[Watched]) -> HealthReport | None:
+def report_machine(workers: Sequence[MonitoredNode]) -> HealthReport | None:
     """Return what the monitors of one name have found; None if none has answered."""
     reports = {worker.node_id: worker.report for worker in workers if worker.report is not None}
     if len(workers) == 1 or not reports:
         return workers[0].report
     merged = machine_reports.merge_reports(reports)
     since = workers[-1].listed_at  # a dead predecessor has not answered since
-    if len({load(report.memory).real.boot_id for report in reports.values() if report.at > since and report.settled}) > 1:
+    if len({load_monitor_state(report.memory).real.boot_id for report in reports.values() if report.at > since and report.settled}) > 1:
         message, remedy = "Different machines have this name, so they share cordons and faults", "Give each its own host name or --name."
-        merged = replace(merged, conditions=(*merged.conditions, warning(NAME_SHARED, message, since, remedy)))
+        merged = replace(merged, conditions=(*merged.conditions, make_warning(NAME_SHARED, message, since, remedy)))
     return replace(merged, settled=merged.settled and len(reports) == len(workers))
 
 
-def pass_on_faults(gone: HealthReport, heir: HealthReport, rules: Rules) -> HealthReport:
+def pass_on_faults(gone: HealthReport, heir: HealthReport, rules: HealthRules) -> HealthReport:
     """Return a worker's report with the conditions of a sibling that has left. A latched fault must outlive its container."""
     memory = machine_reports.add_conditions(heir.memory, [gone.memory])
-    return replace(heir, conditions=conditions_in(load(memory), rules), memory=memory, settled=False)
+    return replace(heir, conditions=list_all_conditions(load_monitor_state(memory), rules), memory=memory, settled=False)
 
 
 class RayMonitors:
@@ -106,12 +106,12 @@ class RayMonitors:
 
     ``listing`` returns ``RayNodes.listing``, which each reconciler pass renews. ``activity``: see IdleWorkers."""
 
-    def __init__(self, listing: Callable[[], Listing], activity: threading.Event, here: bool, warm: WarmPolicy) -> None:
+    def __init__(self, listing: Callable[[], RayNodeListing], activity: threading.Event, here: bool, warm: WarmPolicy) -> None:
         self._listing, self._activity = listing, activity
         self._here, self._warm = here, warm
-        self._wanted: Wanted | None = None
-        self._nodes: dict[str, Watched] = {}  # by id, oldest first; replaced, never changed
-        self._machines: dict[str, list[Watched]] = {}  # the same by name
+        self._wanted: MonitorSettings | None = None
+        self._nodes: dict[str, MonitoredNode] = {}  # by id, oldest first; replaced, never changed
+        self._machines: dict[str, list[MonitoredNode]] = {}  # the same by name
         self._listed_at = 0.0
         self._lock = threading.Lock()  # never held during a call to Ray
         threading.Thread(target=self._run, name="monitors", daemon=True).start()
@@ -119,7 +119,7 @@ class RayMonitors:
     def reports(
         self, config: HealthConfig, storage: str, memories: Mapping[str, str], recordings: Mapping[str, Recording]
     ) -> dict[str, HealthReport]:
-        self._wanted = Wanted(config, storage, memories, recordings, time.monotonic())
+        self._wanted = MonitorSettings(config, storage, memories, recordings, time.monotonic())
         return {name: report for name, workers in self._machines.items() if (report := report_machine(workers)) is not None}
 
     def are_wanted(self) -> bool:
@@ -140,16 +140,16 @@ class RayMonitors:
         except Unavailable as error:
             return (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
 
-    def _check_worker(self, node: Watched, actor: Any, level: CheckLevel) -> tuple[CheckResult, ...]:
+    def _check_worker(self, node: MonitoredNode, actor: Any, level: CheckLevel) -> tuple[CheckResult, ...]:
         workers = [worker for worker in self._machines.get(node.name, ()) if worker.gpus]  # they may see each other's GPUs
         use_gpus = bool(node.gpus) and all(map(_gpus_are_free, workers))
         try:
-            (results,) = _get([actor.check.remote(level, use_gpus)], longest_s(self._config))
+            (results,) = _get([actor.check.remote(level, use_gpus)], checks_timeout_s(self._config))
         except Unavailable as error:
             return (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
-        return tuple(map(_disturbed, results) if use_gpus and not all(map(_gpus_are_free, workers)) else results)
+        return tuple(map(_excuse_gpu_failure, results) if use_gpus and not all(map(_gpus_are_free, workers)) else results)
 
-    def check_pair(self, pair: pairing.Pair, use_gpus: bool) -> CheckResult:
+    def check_pair(self, pair: pairing.NodePair, use_gpus: bool) -> CheckResult:
         try:
             both = [self._running(name)[-1] for name in pair]
             offers = _get(
@@ -157,9 +157,9 @@ class RayMonitors:
             )
             if None in offers:
                 return CheckResult(pairing.NAME, CheckStatus.SKIPPED, "PyTorch is not installed on both nodes")
-            rendezvous = agreed(*offers)
+            rendezvous = negotiate_rendezvous(*offers)
             ranks = [actor.all_reduce.remote(rendezvous, rank, node.address) for rank, (node, actor) in enumerate(both)]
-            return combined(_get(ranks, self._config.check_timeout_seconds + RESPONSE_S))
+            return combine_rank_results(_get(ranks, self._config.check_timeout_seconds + RESPONSE_S))
         except Unavailable as error:
             return CheckResult(pairing.NAME, CheckStatus.UNKNOWN, str(error))
 
@@ -179,7 +179,7 @@ class RayMonitors:
         assert self._wanted is not None
         return self._wanted.config
 
-    def _running(self, name: str) -> list[tuple[Watched, Any]]:
+    def _running(self, name: str) -> list[tuple[MonitoredNode, Any]]:
         """Return a machine's workers and their actors, once all have answered a poll. Skips the start delay. Raises Unavailable."""
         began = time.monotonic()
         while time.monotonic() - began < RESPONSE_S:
@@ -208,7 +208,7 @@ class RayMonitors:
                 _log.exception("polling the node monitors failed; retrying")
                 time.sleep(RETRY_S)
 
-    def _tick(self, wanted: Wanted, now: float) -> None:
+    def _tick(self, wanted: MonitorSettings, now: float) -> None:
         listed_at, listed = self._listing()
         if not self.are_wanted():
             self._keep({})
@@ -230,19 +230,21 @@ class RayMonitors:
             elif actor is not None and asked_at is None and now >= node.next_poll_at:
                 self._poll(node, actor, wanted, common_s)
 
-    def _living(self, nodes: Sequence[Mapping[str, Any]], start_at: float) -> dict[str, Watched]:
+    def _living(self, nodes: Sequence[Mapping[str, Any]], start_at: float) -> dict[str, MonitoredNode]:
         listed = {raw["NodeID"]: raw for raw in nodes if raw["Alive"]}
         living = {node_id: node for node_id, node in self._nodes.items() if node_id in listed}
         for node_id in sorted(listed.keys() - living.keys()):
             raw = listed[node_id]
             name, resources = name_of_raylet(raw), raw["Resources"]
             if "CPU" in resources or (name == HEAD and not self._here):
-                living[node_id] = Watched(name, node_id, raw["NodeManagerAddress"], resources.get("GPU", 0), start_at, "CPU" in resources)
+                living[node_id] = MonitoredNode(
+                    name, node_id, raw["NodeManagerAddress"], resources.get("GPU", 0), start_at, "CPU" in resources
+                )
                 self._activity.set()
         return living
 
-    def _keep(self, nodes: dict[str, Watched]) -> None:
-        machines: dict[str, list[Watched]] = {}
+    def _keep(self, nodes: dict[str, MonitoredNode]) -> None:
+        machines: dict[str, list[MonitoredNode]] = {}
         for node in nodes.values():
             machines.setdefault(node.name, []).append(node)
         for gone in (node for node_id, node in self._nodes.items() if node_id not in nodes):
@@ -253,7 +255,7 @@ class RayMonitors:
                     heir.report = pass_on_faults(gone.report, heir.report or gone.report, self._config.rules)
         self._nodes, self._machines = nodes, machines
 
-    def _start(self, node: Watched, wanted: Wanted) -> None:
+    def _start(self, node: MonitoredNode, wanted: MonitorSettings) -> None:
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
         there = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
@@ -264,14 +266,14 @@ class RayMonitors:
         node.actor = _actor_class().options(scheduling_strategy=there).remote(wanted.config, wanted.storage, memory, warm)
         self._activity.set()
 
-    def _poll(self, node: Watched, actor: Any, wanted: Wanted, common_s: float) -> None:
+    def _poll(self, node: MonitoredNode, actor: Any, wanted: MonitorSettings, common_s: float) -> None:
         now, sent_at = time.monotonic(), time.time()
         node.asked_at, node.next_poll_at, node.silent_since = now, now + wanted.config.poll_seconds, node.silent_since or now
         offset_s = None if node.clock_offset_s is None else min(node.clock_offset_s, node.clock_offset_s - common_s, key=abs)
         call = actor.poll.remote(sent_at, offset_s, wanted.recordings.get(node.name))
         call.future().add_done_callback(partial(self._polled, node, actor, sent_at))
 
-    def _polled(self, node: Watched, actor: Any, sent_at: float, call: Future[Answer]) -> None:
+    def _polled(self, node: MonitoredNode, actor: Any, sent_at: float, call: Future[Answer]) -> None:
         """Runs in a thread of Ray, so it must not call Ray."""
         if node.actor is not actor:
             return
@@ -279,15 +281,15 @@ class RayMonitors:
             node.error = str(error)
             return
         self._accept(node, actor, call.result())
-        node.clock_offset_s = proven_offset(sent_at, call.result().node_time, time.time())
+        node.clock_offset_s = min_clock_offset(sent_at, call.result().node_time, time.time())
         node.failures, node.silent_since, node.asked_at = 0, None, None
 
-    def _accept(self, node: Watched, actor: Any, new: Answer) -> None:
+    def _accept(self, node: MonitoredNode, actor: Any, new: Answer) -> None:
         with self._lock:
             if node.actor is actor and new.number > node.number:  # an earlier poll must not undo a clear
                 node.number, node.report = new.number, new.report
 
-    def _end(self, node: Watched) -> None:
+    def _end(self, node: MonitoredNode) -> None:
         """End a monitor. If its node is still watched, the next one starts after a delay."""
         import ray
 
@@ -299,15 +301,17 @@ class RayMonitors:
         if actor is not None:
             ray.kill(actor)
 
-    def _mark_if_silent(self, node: Watched, wanted: Wanted, now: float) -> None:
+    def _mark_if_silent(self, node: MonitoredNode, wanted: MonitorSettings, now: float) -> None:
         with self._lock:
             since = node.silent_since
             if since is None or now - since < SILENT_S or (node.report and any(one.type == SILENT for one in node.report.conditions)):
                 return
             memory, began = _memory(node, wanted), time.time() - (now - since)
             remedy = "KeepStep keeps restarting it. If this lasts, look at the node's load and at the driver's log in the state folder."
-            silent = warning(SILENT, "The monitor does not answer, so new faults go unnoticed", began, remedy)
-            node.report = HealthReport((*conditions_in(load(memory), wanted.config.rules), silent), memory, began, settled=False)
+            silent = make_warning(SILENT, "The monitor does not answer, so new faults go unnoticed", began, remedy)
+            node.report = HealthReport(
+                (*list_all_conditions(load_monitor_state(memory), wanted.config.rules), silent), memory, began, settled=False
+            )
 
 
 @cache
@@ -317,18 +321,18 @@ def _actor_class() -> Any:
     return ray.remote(num_cpus=0, max_concurrency=16)(NodeMonitor)  # polls go on during checks
 
 
-def _memory(node: Watched, wanted: Wanted) -> str:
+def _memory(node: MonitoredNode, wanted: MonitorSettings) -> str:
     return wanted.memories.get(node.name, "") if node.report is None else node.report.memory
 
 
-def _gpus_are_free(node: Watched) -> bool:
+def _gpus_are_free(node: MonitoredNode) -> bool:
     """Ask Ray, because a job's GPUs look idle while its ranks restart."""
     from ray._private.state import available_resources_per_node
 
-    return bool(node.gpus and answer(available_resources_per_node).get(node.node_id, {}).get("GPU") == node.gpus)
+    return bool(node.gpus and call_with_timeout(available_resources_per_node).get(node.node_id, {}).get("GPU") == node.gpus)
 
 
-def _disturbed(result: CheckResult) -> CheckResult:
+def _excuse_gpu_failure(result: CheckResult) -> CheckResult:
     if result.name in ("gpu", "all_reduce") and result.status is CheckStatus.FAILED:
         return replace(result, status=CheckStatus.UNKNOWN, message=f"a job took the GPUs during the check: {result.message}")
     return result

@@ -13,13 +13,13 @@ import ray
 from ray._private.label_utils import validate_label_selector
 from ray._private.state import available_resources_per_node
 
-from orchestrator.adapters.ray.session import answer
+from orchestrator.adapters.ray.session import call_with_timeout
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.core.model.node_labels import GPU_TYPE, RAY_GPU_TYPE
-from orchestrator.core.model.resources import CPUS, GPUS, MEMORY, Need
+from orchestrator.core.model.resources import CPUS, GPUS, MEMORY, NodeRequirements
 from orchestrator.core.nodes.names import name_of_raylet
-from orchestrator.core.scheduling.demand import Demand
-from orchestrator.ports import Clock
+from orchestrator.core.scheduling.demand import ClusterDemand
+from orchestrator.ports import WallClock
 from workers.contract.messages import SCHEMA
 from workers.system.node_tasks import start_on_node
 from workers.system.shutdown_notices import connected_notices
@@ -36,7 +36,7 @@ _RAY_NAMES = {CPUS: "CPU", GPUS: "GPU", MEMORY: "memory"}
 class RayNodes:
     """Needs ``session.connect``. ``listing``: the monotonic time at which ``nodes`` last asked Ray, and Ray's answer."""
 
-    def __init__(self, clock: Clock, here: bool) -> None:
+    def __init__(self, clock: WallClock, here: bool) -> None:
         """``here``: the cluster is embedded, so it has this server's version."""
         self._clock, self._here = clock, here
         self._lost_at: dict[str, float] = {}
@@ -46,9 +46,9 @@ class RayNodes:
     def nodes(self) -> tuple[Node, ...]:
         """Return living and recently lost nodes, the head first, then by name. Raises Unavailable."""
         asked_at = time.monotonic()
-        seen, free = answer(lambda: (ray.nodes(), available_resources_per_node()))
+        seen, free = call_with_timeout(lambda: (ray.nodes(), available_resources_per_node()))
         self.listing = asked_at, seen
-        stopping = answer(lambda: connected_notices().read(raw["NodeID"] for raw in seen))
+        stopping = call_with_timeout(lambda: connected_notices().read(raw["NodeID"] for raw in seen))
         stopped: dict[str, list[str]] = {}
         for raw in seen:
             if not raw["Alive"] and raw["NodeID"] in stopping:
@@ -68,17 +68,19 @@ class RayNodes:
             nodes.append(replace(node, outdated=True) if is_old else node)
         return tuple(sorted(nodes, key=lambda node: (not node.head, node.name, node.id)))
 
-    def ask_for(self, demand: Demand) -> None:
+    def ask_for(self, demand: ClusterDemand) -> None:
         """Raises Unavailable."""
         from ray.autoscaler.sdk import request_resources
 
         needs = [need for need, count in demand for _ in range(count)]
         bundles = [{_RAY_NAMES[name]: amount * (_GIB if name == MEMORY else 1) for name, amount in n.amounts if amount} for n in needs]
-        answer(lambda: request_resources(bundles=bundles, bundle_label_selectors=[_selector(need) for need in needs] or None), 10.0)
+        call_with_timeout(
+            lambda: request_resources(bundles=bundles, bundle_label_selectors=[_selector(need) for need in needs] or None), 10.0
+        )
 
 
 @lru_cache(maxsize=1000)
-def _selector(need: Need) -> dict[str, str]:
+def _selector(need: NodeRequirements) -> dict[str, str]:
     """Return the labels that a new node needs, as far as Ray's syntax can say them. Ray matches a GPU type by its exact name."""
     wanted = {RAY_GPU_TYPE: frozenset(need.selector.gpu_types)} | {
         RAY_GPU_TYPE if name == GPU_TYPE else name: values for name, values in need.selector.labels

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from concurrent.futures import Future
 
 from workers.system.background import start_thread
-from workers.system.node_tasks import living_sites, start_on_node
+from workers.system.node_tasks import list_cleanup_sites, start_on_node
 from workers.system.processes import leftover_groups
 
 FIRST_SEARCH_S = 15.0  # after a node joins; gives agents of ended groups time to clean up themselves
@@ -18,7 +18,7 @@ SEARCH_INTERVAL_S = 600.0
 NODE_CHECK_INTERVAL_S = 5.0
 
 
-class Orphans:
+class OrphanFinder:
     """Searches all nodes for orphans of ``owner``, the installation whose name is in their folders. Needs ``session.connect``.
 
     ``here``: the whole cluster runs on this machine. Then a thread searches, because the Ray worker of a task would stay for good."""
@@ -48,7 +48,7 @@ class Orphans:
         self._found.discard(key)
 
     def _start_searches(self) -> None:
-        now, nodes = time.monotonic(), living_sites()
+        now, nodes = time.monotonic(), list_cleanup_sites()
         self._due = {site: self._due.get(site, now + FIRST_SEARCH_S) for site in nodes}
         for site, node in nodes.items():
             if self._due[site] <= now:

@@ -23,7 +23,7 @@ from orchestrator.adapters.ray.driver.idle_workers import IdleWorkers
 from orchestrator.adapters.ray.driver.monitors import RayMonitors
 from orchestrator.adapters.ray.driver.requests import AutoscaleRequest, DriverRequest, RayAdapters, RemoveGroupRequest
 from orchestrator.core.model.entities import Node, NodeState
-from orchestrator.ports import Nodes
+from orchestrator.ports import NodeBackend
 from workers.system.clock import SteadyClock
 
 _log = logging.getLogger(__name__)
@@ -31,7 +31,7 @@ THREADS = 64
 _PLAIN = ("builtins", errors.__name__)  # modules of errors that the server can unpickle without Ray
 
 
-class _Responses:
+class _ResponseSender:
     """Sends responses to the server, one at a time."""
 
     def __init__(self, server: Connection) -> None:
@@ -50,7 +50,7 @@ def main() -> None:
     """Serve the socket with descriptor ``argv[1]``. It delivers a ClusterAddress, then (number, DriverRequest)."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     server = Connection(int(sys.argv[1]))
-    responses = _Responses(server)
+    responses = _ResponseSender(server)
     try:
         cluster: ClusterAddress = server.recv()
         try:
@@ -85,12 +85,12 @@ def main() -> None:
         os._exit(0)  # a normal exit would wait for the cluster, which may be gone
 
 
-def _report_news(responses: _Responses, activity: threading.Event) -> None:
+def _report_news(responses: _ResponseSender, activity: threading.Event) -> None:
     responses.wake()
     activity.set()  # a coordinator may replace an agent
 
 
-def _nodes(nodes: Nodes) -> tuple[Node, ...]:
+def _nodes(nodes: NodeBackend) -> tuple[Node, ...]:
     """Return the nodes. Ends this process if the node through which it connected has left: Ray would silently ignore its tasks."""
     import ray
 
@@ -101,7 +101,7 @@ def _nodes(nodes: Nodes) -> tuple[Node, ...]:
     return seen
 
 
-def _respond(responses: _Responses, number: int, request: DriverRequest[Any], adapters: RayAdapters) -> None:
+def _respond(responses: _ResponseSender, number: int, request: DriverRequest[Any], adapters: RayAdapters) -> None:
     try:
         succeeded, value = True, request.run(adapters)
     except Exception as error:

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 from orchestrator.core.model.entities import GroupView, Node
-from orchestrator.core.scheduling.demand import Demand
+from orchestrator.core.scheduling.demand import ClusterDemand
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport
 from workers.contract.messages import Grant
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
-from workers.health.checks.pairing import Pair
+from workers.health.checks.pairing import NodePair
 from workers.health.recording import Recording
 from workers.health.rules import HealthConfig
 
@@ -233,7 +233,7 @@ class ListNodesRequest(DriverRequest[tuple[Node, ...]]):
 
 @dataclass(frozen=True)
 class AutoscaleRequest(DriverRequest[None]):
-    demand: Demand
+    demand: ClusterDemand
 
     limit_s = 13.0
 
@@ -279,7 +279,7 @@ class CheckNodeRequest(DriverRequest[tuple[CheckResult, ...]]):
 
 @dataclass(frozen=True)
 class CheckPairRequest(DriverRequest[CheckResult]):
-    pair: Pair
+    pair: NodePair
     use_gpus: bool
 
     limit_s = 900.0  # beyond what health.toml allows

@@ -16,7 +16,7 @@ from secrets import token_bytes
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from keepstep.frameworks.registry import base_of
+from keepstep.frameworks.registry import base_framework
 from orchestrator.adapters.ray.driver.idle_workers import add_worker
 from orchestrator.adapters.ray.tls import check_certificates_for_unix_user
 from workers.agent.warm_up import NodeWarmUp
@@ -30,7 +30,7 @@ CLEANING_S = 60.0  # after a warm-up, a search for orphans may still report its 
 
 
 class RayWarmUps:
-    """Implements orchestrator.ports.WarmUps. ``owner``: the installation. ``warm``: the frameworks that nodes may keep imported."""
+    """Implements orchestrator.ports.WarmUpBackend. ``owner``: the installation. ``warm``: the frameworks that nodes may keep imported."""
 
     def __init__(self, owner: str, warm: tuple[str, ...]) -> None:
         self._owner, self._warm = owner, warm
@@ -42,7 +42,7 @@ class RayWarmUps:
             check_certificates_for_unix_user()
         # Under the job's id, its leftovers would hold up the job's next attempt.
         own_id = f"job-warm{b32encode(token_bytes(5)).decode().lower()}"
-        spec = replace(spec, job_id=own_id, warm=base_of(spec.framework) in self._warm)
+        spec = replace(spec, job_id=own_id, warm=base_framework(spec.framework) in self._warm)
         node_id = spec.nodes[0].node_id
         over = self._over[node_id] = threading.Event()
         self._ended_at[spec.key] = math.inf

@@ -17,15 +17,24 @@ from functools import partial
 from keepstep.common.formatting.units import format_money, format_number
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.schemas import Bar, Findings
-from orchestrator.core.experiments.findings import findings, share
+from orchestrator.core.experiments.findings import build_findings, share
 from orchestrator.core.experiments.studies import equal_work
-from orchestrator.core.experiments.studies.compare_report import Row, build_tables, collect_figures, draw_curves
+from orchestrator.core.experiments.studies.compare_report import ComparisonRow, build_tables, collect_figures, draw_curves
 from orchestrator.core.experiments.studies.equal_work import WINDOW, ComparedJob, EqualWork, RunLength, describe_target
 from orchestrator.core.experiments.studies.full_run import METHOD, RunEstimate, describe_range, estimate_run
-from orchestrator.core.experiments.trials import Spread, Trial, Trials, Unusable, flat, study_name, timing, trial_spec
+from orchestrator.core.experiments.trials import (
+    MedianRange,
+    StudyContext,
+    TrialResult,
+    UnusableTrialError,
+    flatten_row,
+    measure_timing,
+    study_name,
+    trial_spec,
+)
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.model.states import JobState
-from orchestrator.core.spec.errors import FieldError, InvalidSpec
+from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.core.spec.experiments import Study
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.value_types import STORED
@@ -41,8 +50,8 @@ class CostRanking:
 
     work: EqualWork
     runs: Mapping[str, RunEstimate]
-    rows: Mapping[str, Row]
-    totals: Mapping[str, Spread]
+    rows: Mapping[str, ComparisonRow]
+    totals: Mapping[str, MedianRange]
     format_total: Callable[[float], str]
     caveat: str = ""
 
@@ -53,16 +62,16 @@ class CostRanking:
         return [key for key, total in self.totals.items() if total.low <= best.high or total.value <= (1 + NOISE) * best.value]
 
 
-def rivals(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
+def build_compared_specs(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     """Return the jobs by letter. The others have the study's name, project, secrets and labels, so that their trials are found with it."""
     shared = {"name": spec.name, "project": spec.project, "secrets": spec.secrets, "labels": spec.labels}
     others = (JobSpec.model_validate_json(json.dumps(other), context=STORED).model_copy(update=shared) for other in study.others)
     return dict(zip(LETTERS, (spec, *others), strict=False))
 
 
-def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
+def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     """The jobs take turns, so that a busy hour does not hit only one. Each repeat has another seed."""
-    jobs, specs = rivals(spec, study), dict[str, JobSpec]()
+    jobs, specs = build_compared_specs(spec, study), dict[str, JobSpec]()
     for repeat in range(study.repeats):
         seed = (study.seed + repeat) % 2**32
         specs |= {f"{key}{repeat + 1}": trial_spec(job, study, f"{key}{repeat + 1}", seed=seed) for key, job in jobs.items()}
@@ -73,35 +82,35 @@ def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
 
 def require_length(spec: JobSpec, study: Study) -> None:
     """Raise InvalidSpec if nothing says where the full run ends."""
-    if study.until is None and equal_work.find_length(rivals(spec, study), study) is None:
+    if study.until is None and equal_work.find_length(build_compared_specs(spec, study), study) is None:
         text = "is required to price the full run, because no job has success.steps. Give the steps of the first job"
-        raise InvalidSpec(FieldError("study.total_steps", f"{text}: `keepstep study compare FILES --total-steps N`"))
+        raise InvalidSpecError(FieldError("study.total_steps", f"{text}: `keepstep study compare FILES --total-steps N`"))
 
 
-def conclude(trials: Trials) -> Findings:
+def conclude_study(trials: StudyContext) -> Findings:
     study = trials.study
-    specs = rivals(trials.spec, study)
+    specs = build_compared_specs(trials.spec, study)
     length = equal_work.find_length(specs, study)
     if length is None and study.until is None:  # release 0.2 accepted such a study
-        raise Unusable(f"No job has success.steps, so the full run has no length. Run {_retry_command(trials, 'total_steps=N')}.")
+        raise UnusableTrialError(f"No job has success.steps, so the full run has no length. Run {_retry_command(trials, 'total_steps=N')}.")
     jobs, failures = _run_trials(trials, specs, length)
     ranking = _choose_ranking(trials, jobs, length)
     verdict, message = _judge(trials, jobs, ranking)
     winner = jobs[ranking.leaders[0]].name if verdict == "winner" else None
     rows = [*ranking.rows.values()]
     measured, projected = build_tables(rows, study, trials.cluster.currency)
-    return findings(
+    return build_findings(
         verdict,
         " ".join([message, *failures]),
         bars=[] if verdict == "unknown" else _build_bars(jobs, ranking, trials.cluster.currency),
         tables=[measured] if verdict == "unknown" else [measured, projected],
         charts=draw_curves({job.name: job.runs[-1] for job in jobs.values()}, study),
         notes=_write_notes(trials, jobs, ranking),
-        data={"winner": winner, "equal_work": ranking.work.basis, "jobs": [*map(flat, rows)]},
+        data={"winner": winner, "equal_work": ranking.work.basis, "jobs": [*map(flatten_row, rows)]},
     )
 
 
-def _run_trials(trials: Trials, specs: Mapping[str, JobSpec], length: RunLength | None) -> tuple[dict[str, ComparedJob], list[str]]:
+def _run_trials(trials: StudyContext, specs: Mapping[str, JobSpec], length: RunLength | None) -> tuple[dict[str, ComparedJob], list[str]]:
     """Return the jobs by letter, and why others are missing. A job that fails once does not run again.
 
     Raises Unusable as soon as more trials cannot lead to an answer."""
@@ -116,48 +125,48 @@ def _run_trials(trials: Trials, specs: Mapping[str, JobSpec], length: RunLength 
         job = jobs.get(key) or ComparedJob(labels[key], specs[key], (), ())
         try:
             jobs[key] = _add_trial(job, trials.run(name), trials.study)
-        except Unusable as error:
+        except UnusableTrialError as error:
             jobs.pop(key, None)
             failures[key] = str(error)
         if len(specs) - len(failures) < 2:
-            raise Unusable(" ".join(failures.values()))
+            raise UnusableTrialError(" ".join(failures.values()))
         if length and length.key in failures:
-            raise Unusable(f"{failures[length.key]} That job sets the length of the full run, so fix it or leave it out.")
+            raise UnusableTrialError(f"{failures[length.key]} That job sets the length of the full run, so fix it or leave it out.")
         _require_equal_work(trials, jobs)
     return jobs, [*failures.values()]
 
 
-def _add_trial(job: ComparedJob, trial: Trial, study: Study) -> ComparedJob:
+def _add_trial(job: ComparedJob, trial: TrialResult, study: Study) -> ComparedJob:
     distances = [*job.distances]
     if study.until is not None:
         if not trial.curve:
-            raise Unusable(
+            raise UnusableTrialError(
                 trial.failure or f"{trial.job.name} reported no metric {study.metric!r}. It has: {', '.join(trial.job.metrics) or 'none'}."
             )
         distances.append(equal_work.measure_distance(trial, study.metric, study.until))
         if distances[-1].has_reached and trial.job.state is JobState.CANCELLED:  # release 0.2 did not mark these trials
             trial = replace(trial, job=replace(trial.job, stop_at=trial.curve[-1].step))
-    timing(trial)
+    measure_timing(trial)
     return ComparedJob(job.name, job.spec, [*job.runs, trial], distances)
 
 
-def _require_equal_work(trials: Trials, jobs: Mapping[str, ComparedJob]) -> None:
+def _require_equal_work(trials: StudyContext, jobs: Mapping[str, ComparedJob]) -> None:
     """Raise Unusable if the steps of one job cannot be converted into those of another."""
     study = trials.study
     with_target = _retry_command(trials, "until=VALUE")
     for job in jobs.values():
         if any(distance.is_instant for distance in job.distances):
             text = f"{job.name} was at {describe_target(study)} from its first values, so KeepStep cannot tell how fast it learns."
-            raise Unusable(f"{text} Choose a harder target: {with_target}.")
+            raise UnusableTrialError(f"{text} Choose a harder target: {with_target}.")
         if job.batch is None and study.until is None and not equal_work.has_same_batch(jobs, study):
-            raise Unusable(
+            raise UnusableTrialError(
                 f"KeepStep cannot see the batch size of {job.name}, so it cannot price equal work."
                 f" If all jobs have the same global batch, run {_retry_command(trials, 'batch=fixed')}."
                 f" If not, give the {study.metric} to reach: {_retry_command(trials, 'until=VALUE', 'steps=10000')}."
             )
 
 
-def _choose_ranking(trials: Trials, jobs: Mapping[str, ComparedJob], length: RunLength | None) -> CostRanking:
+def _choose_ranking(trials: StudyContext, jobs: Mapping[str, ComparedJob], length: RunLength | None) -> CostRanking:
     """Prefer equal samples. Early progress says little about a long run, so it counts only if it changes the answer."""
     study = trials.study
     arrived = [key for key, job in jobs.items() if not job.missed_target]
@@ -169,7 +178,7 @@ def _choose_ranking(trials: Trials, jobs: Mapping[str, ComparedJob], length: Run
         return by_samples
     if length.key not in arrived:
         if samples is None:
-            raise Unusable(_describe_miss(trials, [jobs[length.key].name]))
+            raise UnusableTrialError(_describe_miss(trials, [jobs[length.key].name]))
         length = RunLength(arrived[0], samples.steps[arrived[0]][0])
     by_progress = _rank_jobs(trials, jobs, equal_work.match_progress(jobs, length, study))
     if by_samples is None or set(by_samples.leaders) != set(by_progress.leaders):
@@ -189,11 +198,11 @@ def _describe_other_totals(jobs: Mapping[str, ComparedJob], by_samples: CostRank
     return f"If the jobs keep learning as they did up to {describe_target(study)}, {' and '.join(totals)} for the same result."
 
 
-def _rank_jobs(trials: Trials, jobs: Mapping[str, ComparedJob], work: EqualWork) -> CostRanking:
+def _rank_jobs(trials: StudyContext, jobs: Mapping[str, ComparedJob], work: EqualWork) -> CostRanking:
     study = trials.study
     people = {key: hours * (study.wage or 0.0) for key, hours in zip(LETTERS, study.hours, strict=False)}
     runs: dict[str, RunEstimate] = {}
-    rows: dict[str, Row] = {}
+    rows: dict[str, ComparisonRow] = {}
     for key, job in jobs.items():
         killed = trials.run(f"{key}_kill")
         runs[key] = estimate_run(job.spec, job.runs, work.steps[key], trials.cluster, killed)
@@ -206,7 +215,7 @@ def _rank_jobs(trials: Trials, jobs: Mapping[str, ComparedJob], work: EqualWork)
     return CostRanking(work, runs, rows, _sort_totals(hours), lambda amount: f"{format_number(amount)} {unit}")
 
 
-def _sort_totals(totals: Mapping[str, Spread]) -> dict[str, Spread]:
+def _sort_totals(totals: Mapping[str, MedianRange]) -> dict[str, MedianRange]:
     return dict(sorted(totals.items(), key=lambda item: item[1]))
 
 
@@ -215,7 +224,7 @@ def _count_devices(spec: JobSpec) -> float:
     return (resources.nodes + resources.spare_nodes) * (resources.gpus_per_node or resources.cpus_per_node)
 
 
-def _judge(trials: Trials, jobs: Mapping[str, ComparedJob], ranking: CostRanking) -> tuple[str, str]:
+def _judge(trials: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostRanking) -> tuple[str, str]:
     """Return the verdict and the message. A job that missed the target loses only if its steps so far already cost more."""
     missed = [job.name for job in jobs.values() if job.missed_target]
     if any(jobs[key].missed_target for key in ranking.leaders):
@@ -244,14 +253,14 @@ def _judge(trials: Trials, jobs: Mapping[str, ComparedJob], ranking: CostRanking
     return "tie" if close else "winner", " ".join(sentences)
 
 
-def _describe_miss(trials: Trials, names: Sequence[str]) -> str:
+def _describe_miss(trials: StudyContext, names: Sequence[str]) -> str:
     study = trials.study
     longer = _retry_command(trials, "steps=N", "minutes=M")
     text = f"{' and '.join(names)} did not reach {describe_target(study)} in every trial, so KeepStep cannot price equal work."
     return f"{text} Choose an easier target, or allow more than {study.steps:,} steps and {study.minutes:g} min: {longer}."
 
 
-def _retry_command(trials: Trials, *changes: str) -> str:
+def _retry_command(trials: StudyContext, *changes: str) -> str:
     options = "".join(f" --set study.{change}" for change in changes)
     return f"`keepstep retry {shlex.quote(study_name(trials.spec, trials.study))}{options}`"
 
@@ -273,7 +282,7 @@ def _build_bars(jobs: Mapping[str, ComparedJob], ranking: CostRanking, currency:
     ]
 
 
-def _write_notes(trials: Trials, jobs: Mapping[str, ComparedJob], ranking: CostRanking) -> list[str]:
+def _write_notes(trials: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostRanking) -> list[str]:
     study = trials.study
     notes = [f"{describe_range(study.repeats)} A difference counts if the ranges do not overlap, and it is above {share(NOISE)}."]
     if study.until is not None:

@@ -15,11 +15,18 @@ from itertools import groupby, zip_longest
 
 import numpy as np
 
-from keepstep.rank.reporting.fingerprints import MAX_FINGERPRINTS, Entry, Fingerprint, Kind, State, TooManyFingerprints
+from keepstep.rank.reporting.fingerprints import (
+    MAX_FINGERPRINTS,
+    FingerprintKey,
+    FingerprintKind,
+    FingerprintLimitError,
+    StateFingerprints,
+    ValueFingerprint,
+)
 from keepstep.verification import sketch
 from keepstep.verification.comparison import DIFFERS, DIFFERS_ALONE, measure_distance
 
-States = dict[tuple[int, int], State]  # by (step, rank)
+TrialStates = dict[tuple[int, int], StateFingerprints]  # by (step, rank)
 
 # "flos" is the Trainer's estimate of its operations. With ZeRO 3, that counts whichever parameters happen to be gathered.
 _CLOCK_WORDS = "times?|runtime|timestamp|elapsed|duration|latency|throughput|speed|seconds?|secs?|ms|dt|[fit]ps|mfu|flos"
@@ -37,64 +44,66 @@ MAX_SERIES = 200_000  # paths, added up over the ranks
 
 
 @dataclass(frozen=True)
-class Difference:
+class StateDifference:
     """``expected`` and ``found`` are single values as text, or None."""
 
     step: int
     rank: int
     part: str
     path: str
-    kind: Kind
+    kind: FingerprintKind
     expected: str | None
     found: str | None
 
 
 @dataclass(frozen=True)
-class Runs:
+class ComparedRuns:
     """``resumed``: the steps from which ``disturbed`` continued, in ascending order."""
 
-    undisturbed: States
-    repeated: States
-    disturbed: States
+    undisturbed: TrialStates
+    repeated: TrialStates
+    disturbed: TrialStates
     resumed: Sequence[int]
 
 
 @dataclass(frozen=True)
-class Findings:
+class DifferenceReport:
     """``first``: the differences at the first step that has any, the likely cause first. ``noise``: the first one that affects training
     without a restart. ``ignored``: paths that differ without an effect."""
 
-    first: Sequence[Difference]
-    noise: Difference | None
+    first: Sequence[StateDifference]
+    noise: StateDifference | None
     ignored: Sequence[str]
 
 
-class _Series:
+class _FingerprintSeries:
     """One entry of one rank, over the steps that all runs have."""
 
-    def __init__(self, runs: Runs, rank: int, entry: Entry, steps: Sequence[int]) -> None:
+    def __init__(self, runs: ComparedRuns, rank: int, entry: FingerprintKey, steps: Sequence[int]) -> None:
         self.rank, self.entry, self.steps, self._resumed = rank, entry, steps, runs.resumed
         self.expected, self.repeated, self.found = (
             {step: states[step, rank].get(entry) for step in steps} for states in (runs.undisturbed, runs.repeated, runs.disturbed)
         )
-        self.differs_at = [step for step in steps if not _same(self.expected[step], self.found[step])]
+        self.differs_at = [step for step in steps if not _has_same_digest(self.expected[step], self.found[step])]
         calm = runs.resumed[0] if runs.resumed else math.inf
-        noisy = {step for step in steps if not _same(self.expected[step], self.repeated[step])}
+        noisy = {step for step in steps if not _has_same_digest(self.expected[step], self.repeated[step])}
         self.noisy_from = min(noisy | {step for step in self.differs_at if step <= calm}, default=None)
-        self.is_loss = entry.kind is Kind.METRIC and "loss" in entry.path.lower()
+        self.is_loss = entry.kind is FingerprintKind.METRIC and "loss" in entry.path.lower()
         self.looks_like_clock = not self.is_loss and bool(CLOCK.search(entry.path))
 
     @property
     def trains(self) -> bool:
-        return self.is_loss or (self.entry.kind is Kind.ARRAY and not self.looks_like_clock)
+        return self.is_loss or (self.entry.kind is FingerprintKind.ARRAY and not self.looks_like_clock)
 
     @property
     def is_clock(self) -> bool:
-        return self.looks_like_clock and (self.noisy_from is not None or self.entry.kind in (Kind.METRIC, Kind.NUMBER))
+        return self.looks_like_clock and (
+            self.noisy_from is not None or self.entry.kind in (FingerprintKind.METRIC, FingerprintKind.NUMBER)
+        )
 
-    def at(self, step: int) -> Difference:
+    def at(self, step: int) -> StateDifference:
         expected, found = (each and each.value for each in (self.expected[step], self.found[step]))
-        return Difference(step, self.rank, self.entry.path.partition("/")[0], *self.entry, expected, found)
+        return StateDifference(step, self.rank, self.entry.path.partition("/")[0], *self.entry, expected, found)
 
     def deviation(self, step: int) -> float:
         """Return the distance from the disturbed run to the closer undisturbed one."""
@@ -113,10 +122,10 @@ class _Series:
     def leaves_noise_at(self) -> int | None:
         """Return the first step at which the deviation stands out from the noise."""
         if self.noisy_from is not None:
-            return None if self.entry.kind is Kind.DISCRETE else next(filter(self._stands_out, self.differs_at), None)
+            return None if self.entry.kind is FingerprintKind.DISCRETE else next(filter(self._stands_out, self.differs_at), None)
         for step in self.differs_at:
             # Two noisy runs may agree on a coarse value, such as an accuracy, by chance.
-            if self.entry.kind is Kind.DISCRETE or (self.jumps(step) > 1 and self._measure_step(step) >= DIFFERS):
+            if self.entry.kind is FingerprintKind.DISCRETE or (self.jumps(step) > 1 and self._measure_step(step) >= DIFFERS):
                 return self.differs_at[0]
         return None
 
@@ -133,12 +142,12 @@ class _Series:
 
     def _measure_step(self, step: int) -> float:
         """Return the distance of the disturbed step, as a share of an array's update or of a number. Noisy runs begin it apart."""
-        is_array = self.entry.kind is Kind.ARRAY
+        is_array = self.entry.kind is FingerprintKind.ARRAY
         changes = (_minus(run[step], run.get(step - 1) if is_array else None) for run in (self.expected, self.found))
-        expected, found = (sketch.Reading(sketch.Kind.ARRAY, change) for change in map(np.array, changes))
+        expected, found = (sketch.SampleReading(sketch.ReadingKind.ARRAY, change) for change in map(np.array, changes))
         return measure_distance(self.entry.path, None, expected, found).total
 
-    def _veer(self, run: Mapping[int, Fingerprint | None], step: int) -> float:
+    def _veer(self, run: Mapping[int, ValueFingerprint | None], step: int) -> float:
         """Return how much the move of a step differs from that in the undisturbed run."""
         if step not in run or step - 1 not in run:
             return 0.0
@@ -146,10 +155,10 @@ class _Series:
         return math.hypot(*(left - right for left, right in zip_longest(*moves, fillvalue=0.0)))
 
 
-def find_differences(runs: Runs) -> Findings:
+def find_differences(runs: ComparedRuns) -> DifferenceReport:
     """Compare the steps that all runs have. Raises TooManyFingerprints."""
     series = list(_all_series(runs))
-    has_weights = any(each.entry.kind is Kind.ARRAY for each in series)
+    has_weights = any(each.entry.kind is FingerprintKind.ARRAY for each in series)
     training = [each for each in series if (each.trains if has_weights else not each.is_clock)]
     noise = [(each.noisy_from, each) for each in training if each.noisy_from is not None]
     series = [each for each in series if each.differs_at or each.noisy_from is not None]
@@ -157,7 +166,7 @@ def find_differences(runs: Runs) -> Findings:
     judged = [each for each in series if each not in ignored and each.differs_at]
     starts = {each: step for each in judged if (step := each.leaves_noise_at() if noise else each.differs_at[0]) is not None}
     direct = [step for each, step in starts.items() if not INDIRECT.match(each.entry.path)]
-    first: list[Difference] = []
+    first: list[StateDifference] = []
     if direct:
         step = min(direct)
         suspects = [each for each, start in starts.items() if start <= step and step in each.differs_at]
@@ -165,10 +174,10 @@ def find_differences(runs: Runs) -> Findings:
     else:
         ignored.update(starts)
     noisy = min(noise, key=lambda pair: pair[0], default=None)
-    return Findings(first, noisy and noisy[1].at(noisy[0]), sorted({each.entry.path for each in ignored}))
+    return DifferenceReport(first, noisy and noisy[1].at(noisy[0]), sorted({each.entry.path for each in ignored}))
 
 
-def _all_series(runs: Runs) -> Iterable[_Series]:
+def _all_series(runs: ComparedRuns) -> Iterable[_FingerprintSeries]:
     common = runs.undisturbed.keys() & runs.repeated.keys() & runs.disturbed.keys()
     series = values = 0
     for rank, places in groupby(sorted((rank, step) for step, rank in common), key=lambda place: place[0]):
@@ -177,32 +186,32 @@ def _all_series(runs: Runs) -> Iterable[_Series]:
         series += len(entries)
         values += len(entries) * len(steps)  # a path that only one step has takes room in all
         if series > MAX_SERIES or values > MAX_FINGERPRINTS:
-            raise TooManyFingerprints
-        yield from (_Series(runs, rank, entry, steps) for entry in entries)
+            raise FingerprintLimitError
+        yield from (_FingerprintSeries(runs, rank, entry, steps) for entry in entries)
 
 
-def _suspicion(series: _Series, step: int) -> tuple[int, float]:
+def _suspicion(series: _FingerprintSeries, step: int) -> tuple[int, float]:
     """Rank a difference as a cause. Causes come in this order: what jumped, positions and counters, random state, the loss, the rest.
 
     A step computes its loss before it updates anything. So if the loss differs, parts that moved as far as usual are only victims."""
     jumps = series.jumps(step)
     if INDIRECT.match(series.entry.path):
         return (2 if series.entry.path.startswith("random/") else -1), 0.0
-    if series.entry.kind is Kind.METRIC:
+    if series.entry.kind is FingerprintKind.METRIC:
         return (1, jumps) if series.is_loss else (0, -1.0)
-    if series.entry.kind is Kind.DISCRETE:
+    if series.entry.kind is FingerprintKind.DISCRETE:
         return 3, float(series.at(step).expected is not None)  # a single number, rather than an array of counts
     return (4 if jumps > JUMP else 0), jumps
 
 
-def _same(one: Fingerprint | None, other: Fingerprint | None) -> bool:
+def _has_same_digest(one: ValueFingerprint | None, other: ValueFingerprint | None) -> bool:
     return (one and one.digest) == (other and other.digest)
 
 
-def _distance(one: Fingerprint | None, other: Fingerprint | None) -> float:
+def _distance(one: ValueFingerprint | None, other: ValueFingerprint | None) -> float:
     """Estimate the Euclidean distance. A missing value counts as zero."""
     return math.hypot(*_minus(one, other))
 
 
-def _minus(one: Fingerprint | None, other: Fingerprint | None) -> list[float]:
+def _minus(one: ValueFingerprint | None, other: ValueFingerprint | None) -> list[float]:
     return [left - right for left, right in zip_longest(one.sketch if one else (), other.sketch if other else (), fillvalue=0.0)]

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import fmean, median
 from typing import NamedTuple
 
-from orchestrator.core.experiments.trials import Curve, Trial
+from orchestrator.core.experiments.trials import TrialCurve, TrialResult
 from orchestrator.core.spec.experiments import Study
 from orchestrator.core.spec.job_spec import JobSpec
 
@@ -39,7 +39,7 @@ class ComparedJob:
 
     name: str
     spec: JobSpec
-    runs: Sequence[Trial]
+    runs: Sequence[TrialResult]
     distances: Sequence[TargetDistance]
 
     @property
@@ -67,7 +67,7 @@ def find_length(specs: Mapping[str, JobSpec], study: Study) -> RunLength | None:
     return next((RunLength(key, spec.success.steps) for key, spec in specs.items() if spec.success.steps), None)
 
 
-def reached(curve: Curve, metric: str, target: float) -> int | None:
+def find_target_index(curve: TrialCurve, metric: str, target: float) -> int | None:
     """Return the index of the point at which the mean of the last WINDOW values has reached ``target``.
 
     A loss must fall. Any other metric must cross the target, coming from its first value."""
@@ -80,10 +80,10 @@ def reached(curve: Curve, metric: str, target: float) -> int | None:
     return None
 
 
-def measure_distance(trial: Trial, metric: str, target: float) -> TargetDistance:
+def measure_distance(trial: TrialResult, metric: str, target: float) -> TargetDistance:
     """Return how far the target was for a trial that has a curve."""
     curve = trial.curve
-    last = reached(curve, metric, target)
+    last = find_target_index(curve, metric, target)
     if last is None:
         return TargetDistance(curve[-1].step - trial.first_step, has_reached=False)
     first = last + 1 - _window_size(curve)
@@ -128,5 +128,5 @@ def match_progress(jobs: Mapping[str, ComparedJob], length: RunLength, study: St
     return EqualWork("progress", steps, f"{text}, assuming that it keeps learning as it did up to {describe_target(study)}")
 
 
-def _window_size(curve: Curve) -> int:
+def _window_size(curve: TrialCurve) -> int:
     return WINDOW if len(curve) > 1 and curve[1].step - curve[0].step < WINDOW else 1  # rare values are means already

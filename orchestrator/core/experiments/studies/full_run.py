@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from statistics import median
 
 from keepstep.common.formatting.units import format_money
-from orchestrator.core.experiments.trials import Cluster, Spread, Trial, timing
+from orchestrator.core.experiments.trials import ClusterReliability, MedianRange, TrialResult, measure_timing
 from orchestrator.core.model.periods import HOUR
-from orchestrator.core.model.resources import counted
+from orchestrator.core.model.resources import format_quantity
 from orchestrator.core.spec.job_spec import JobSpec
 
 METHOD = (
@@ -33,12 +33,12 @@ class RunEstimate:
     ``hourly``: the price of all its nodes, with spares. It and ``cost`` are None if a price is missing."""
 
     steps: int
-    seconds: Spread
+    seconds: MedianRange
     failures: float
     lost_s: float
     hardware: str
     hourly: float | None
-    cost: Spread | None
+    cost: MedianRange | None
 
     def describe_hardware(self, currency: str | None) -> str:
         """Return "2 nodes with 8 H100 GPUs each, at 48.00 USD per hour"."""
@@ -46,7 +46,7 @@ class RunEstimate:
 
 
 def estimate_run(
-    spec: JobSpec, runs: Sequence[Trial], steps: Sequence[float], cluster: Cluster, killed: Trial | None = None
+    spec: JobSpec, runs: Sequence[TrialResult], steps: Sequence[float], cluster: ClusterReliability, killed: TrialResult | None = None
 ) -> RunEstimate:
     """Project the job ``spec`` from each of ``runs``, on their number of nodes. Raises Unusable.
 
@@ -54,7 +54,7 @@ def estimate_run(
     nodes = runs[0].job.spec.resources.nodes
     spares = spec.resources.spare_nodes
     between_s = cluster.seconds_between_failures(nodes)
-    timings = [timing(run) for run in runs]
+    timings = [measure_timing(run) for run in runs]
     undisturbed = [timed.seconds_for(count) for timed, count in zip(timings, steps, strict=True)]
 
     unsaved_s = _unsaved_seconds(spec, runs, killed, between_s)
@@ -67,12 +67,12 @@ def estimate_run(
     is_priced = len(prices) == len(runs)
     return RunEstimate(
         steps=round(median(steps)),
-        seconds=Spread.of(seconds),
+        seconds=MedianRange.of(seconds),
         failures=failures,
         lost_s=lost_s,
         hardware=_describe_nodes(runs, spares),
         hourly=median(prices) if is_priced else None,
-        cost=Spread.of([each * price / HOUR for each, price in zip(seconds, prices, strict=True)]) if is_priced else None,
+        cost=MedianRange.of([each * price / HOUR for each, price in zip(seconds, prices, strict=True)]) if is_priced else None,
     )
 
 
@@ -95,11 +95,11 @@ def describe_range(trials: int) -> str:
     return f"Figures are the median of {trials} trials, and ranges go from the lowest to the highest. A long run can fall outside them."
 
 
-def _unsaved_seconds(spec: JobSpec, runs: Sequence[Trial], killed: Trial | None, between_s: float) -> float:
+def _unsaved_seconds(spec: JobSpec, runs: Sequence[TrialResult], killed: TrialResult | None, between_s: float) -> float:
     """Return the time between two saves that outlive a node; infinite if the job would start over."""
     if killed is not None and killed.recovery_failed:
         return math.inf
-    step_s = median(timing(run).step_s for run in runs)
+    step_s = median(measure_timing(run).step_s for run in runs)
     if runs[0].job.spec.resources.nodes > 1:  # another node has a replica of the snapshot
         every = spec.checkpoint.snapshot_every_steps
         return step_s if every == "auto" else every * step_s
@@ -109,14 +109,14 @@ def _unsaved_seconds(spec: JobSpec, runs: Sequence[Trial], killed: Trial | None,
     return math.inf if interval_s is None else interval_s
 
 
-def _describe_nodes(runs: Sequence[Trial], spares: int) -> str:
+def _describe_nodes(runs: Sequence[TrialResult], spares: int) -> str:
     resources = runs[0].job.spec.resources
     if resources.gpus_per_node:
         gpu_type = " or ".join(sorted({name for run in runs for name in run.gpu_types}))
-        devices = counted(resources.gpus_per_node, f"{gpu_type} GPU".lstrip())
+        devices = format_quantity(resources.gpus_per_node, f"{gpu_type} GPU".lstrip())
     else:
-        devices = counted(resources.cpus_per_node, "CPU")
-    nodes = counted(resources.nodes, "node")
+        devices = format_quantity(resources.cpus_per_node, "CPU")
+    nodes = format_quantity(resources.nodes, "node")
     if spares:
-        nodes += f" and {counted(spares, 'spare')}"
+        nodes += f" and {format_quantity(spares, 'spare')}"
     return f"{nodes} with {devices} each" if resources.nodes + spares > 1 else f"{nodes} with {devices}"

@@ -11,23 +11,23 @@ from functools import lru_cache, partial
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access.permissions import Permission
-from orchestrator.core.insights.bottleneck import Bottleneck, BottleneckKind, find_bottleneck
+from orchestrator.core.insights.bottleneck import BottleneckKind, BottleneckVerdict, find_bottleneck
 from orchestrator.core.ledger.advice import advise_on_speed, advise_on_waste
 from orchestrator.core.ledger.booking import unposted_s, waits_until
-from orchestrator.core.ledger.cost_forecast import Allowance, CostForecast, forecast_cost
-from orchestrator.core.ledger.idle_gpus import Capacity, IdleReport, idle_total
+from orchestrator.core.ledger.cost_forecast import CostAllowance, CostForecast, forecast_cost
+from orchestrator.core.ledger.idle_gpus import GpuCapacity, IdleGpuReport, sum_idle_time
 from orchestrator.core.ledger.incident_costs import divide_failures, earliest_cost_at
-from orchestrator.core.ledger.prices import Price, Rate, rate
-from orchestrator.core.ledger.totals import Entry, Selection, Totals, Waste, split_entry, total
-from orchestrator.core.model.cost_limits import CostLimit, Spending
+from orchestrator.core.ledger.prices import HourlyRate, Price, compute_rate
+from orchestrator.core.ledger.totals import LedgerEntry, LedgerQuery, LedgerTotals, WasteFinding, split_entry, sum_entries
+from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.node_labels import GPU_TYPE, label
-from orchestrator.core.model.periods import HOUR, Share, Waits
+from orchestrator.core.model.node_labels import GPU_TYPE, get_label
+from orchestrator.core.model.periods import HOUR, HardwareShare, WaitTimes
 from orchestrator.core.model.projects import Project
 from orchestrator.core.placement.estimates import remaining_s
-from orchestrator.core.spec.errors import FieldError, InvalidSpec
-from orchestrator.ports import Clock
-from orchestrator.principal import OnBehalf, Principal
+from orchestrator.core.spec.errors import FieldError, InvalidSpecError
+from orchestrator.ports import WallClock
+from orchestrator.principal import Principal, ScopedService
 from workers.contract.messages import Incident
 from workers.contract.timesheet import Bucket
 
@@ -40,17 +40,17 @@ WASTE_OF = {
     BottleneckKind.SLOW_RANK: "communication",
     BottleneckKind.CHECKPOINT: "checkpoint",
 }
-OF_MEMBERS = Bottleneck(BottleneckKind.UNKNOWN, "Only members have steps.", "Run `keepstep usage MEMBER`.")
-Priced = list[tuple[Entry, Rate]]
+OF_MEMBERS = BottleneckVerdict(BottleneckKind.UNKNOWN, "Only members have steps.", "Run `keepstep usage MEMBER`.")
+PricedEntries = list[tuple[LedgerEntry, HourlyRate]]
 
 
 @dataclass(frozen=True)
-class Ledger:
+class JobLedger:
     job: Job
-    totals: Totals
-    attempts: list[tuple[Attempt, Totals]]  # without their nodes and ranks
-    waits: Waits
-    verdict: Bottleneck
+    totals: LedgerTotals
+    attempts: list[tuple[Attempt, LedgerTotals]]  # without their nodes and ranks
+    waits: WaitTimes
+    verdict: BottleneckVerdict
     newest: Attempt | None
 
     @property
@@ -60,7 +60,7 @@ class Ledger:
         return waste is None or waste.kind == WASTE_OF.get(self.verdict.kind)
 
     @property
-    def largest_waste(self) -> Waste | None:
+    def largest_waste(self) -> WasteFinding | None:
         """The largest waste. If the verdict explains it, it has the verdict's more specific advice."""
         waste = self.totals.largest_waste
         if waste is None:
@@ -71,43 +71,43 @@ class Ledger:
 
 
 @dataclass(frozen=True)
-class UsageGroup:
+class UsageSubtotal:
     """``key``: a job id, a date or a label's value; None for jobs without the label. ``name``: only for jobs."""
 
     key: str | None
     name: str | None
-    totals: Totals
+    totals: LedgerTotals
 
 
-class Costs(OnBehalf):
+class CostService(ScopedService):
     """Every method raises Unavailable if the database does not respond."""
 
-    def __init__(self, store: SqlStore, clock: Clock, prices: Sequence[Price] = (), currency: str = "USD") -> None:
+    def __init__(self, store: SqlStore, clock: WallClock, prices: Sequence[Price] = (), currency: str = "USD") -> None:
         self._store, self._clock = store, clock
         self.currency = currency if prices else None
         self._changes = sorted({price.valid_from.timestamp() for price in prices})
-        self._rate = lru_cache(maxsize=1000)(partial(rate, prices))
-        self._overall: dict[Principal, tuple[float, Totals]] = {}  # with the time until which it is reused
+        self._rate = lru_cache(maxsize=1000)(partial(compute_rate, prices))
+        self._overall: dict[Principal, tuple[float, LedgerTotals]] = {}  # with the time until which it is reused
 
-    def ledger(self, job: Job) -> Ledger:
+    def ledger(self, job: Job) -> JobLedger:
         if job.set_state is not None:
             verdict = find_bottleneck(self._store.last_timed_attempt(job.results_id), job.spec) if job.set_state.best else OF_MEMBERS
-            return Ledger(job, self.sum(Selection(set_ids=[job.id])), [], Waits(), verdict, None)
-        priced = self._priced(Selection("attempt", job_ids=[job.id]))
-        attempts, groups = self._store.attempts(job.id, brief=True), _grouped(priced)
+            return JobLedger(job, self.sum(LedgerQuery(set_ids=[job.id])), [], WaitTimes(), verdict, None)
+        priced = self._priced(LedgerQuery("attempt", job_ids=[job.id]))
+        attempts, groups = self._store.attempts(job.id, brief=True), _group_by_key(priced)
         newest = self._store.attempt(job.id, attempts[-1].number) if attempts else None
         waits = waits_until(job, newest, self._clock.now())
         trained = newest
         if newest is not None and not any(rank.recent_times for rank in newest.ranks):
             trained = self._store.last_timed_attempt(job.id) or newest
-        totals = total(priced)
+        totals = sum_entries(priced)
         verdict = advise_on_speed(find_bottleneck(trained, job.spec), job, totals)
-        return Ledger(job, totals, [(a, total(groups[a.number])) for a in attempts], waits, verdict, newest)
+        return JobLedger(job, totals, [(a, sum_entries(groups[a.number])) for a in attempts], waits, verdict, newest)
 
-    def of_jobs(self, job_ids: Collection[str]) -> dict[str, Totals]:
+    def sum_by_job(self, job_ids: Collection[str]) -> dict[str, LedgerTotals]:
         """Return the totals of several jobs or sets."""
-        groups = _grouped(self._priced(Selection("member", job_ids=job_ids)) + self._priced(Selection("job", set_ids=job_ids)))
-        return {job_id: total(groups[job_id]) for job_id in job_ids}
+        groups = _group_by_key(self._priced(LedgerQuery("member", job_ids=job_ids)) + self._priced(LedgerQuery("job", set_ids=job_ids)))
+        return {job_id: sum_entries(groups[job_id]) for job_id in job_ids}
 
     def forecast(self, jobs: Sequence[Job], *, only_limited: bool = False) -> dict[str, CostForecast]:
         """Return by id what jobs will cost, and where a limit stops them. ``only_limited``: spend no queries on jobs without a limit."""
@@ -119,7 +119,7 @@ class Costs(OnBehalf):
         if not jobs or self.currency is None:
             return found
         now = self._clock.now()
-        totals = self.of_jobs([job.id for job in jobs])
+        totals = self.sum_by_job([job.id for job in jobs])
         unbooked = self._measure_unbooked([*jobs, *owners.values()], now)
         shared = {key: self._measure_allowance(owner, unbooked.get(key), now) for key, owner in owners.items()}
         for job in jobs:
@@ -128,19 +128,19 @@ class Costs(OnBehalf):
             found[job.id] = forecast_cost(job, own, allowances, self.currency, now)
         return found
 
-    def _measure_unbooked(self, owners: Sequence[Job | Project], now: float) -> dict[str, Spending]:
+    def _measure_unbooked(self, owners: Sequence[Job | Project], now: float) -> dict[str, CurrentSpending]:
         """Return by job, set and project what running attempts have spent beyond the ledger, and their lasting rate."""
         ids = [owner.id for owner in owners if isinstance(owner, Job)]
         projects = [owner.name for owner in owners if isinstance(owner, Project)]
-        found: dict[str, Spending] = {}
+        found: dict[str, CurrentSpending] = {}
         for attempt, member_of, project in self._store.ledger.holding_attempts(ids, projects):
             shares = attempt.meter.open[-1].shares if attempt.meter else ()
             lasting = tuple(share for share in shares if share.booked_as not in (Bucket.RECOVERY, Bucket.MOVING))
             hourly = self.rate(lasting, now).hourly or 0.0
             spent = hourly * unposted_s(attempt, now) / HOUR
             for key in (attempt.job_id, member_of, _project_key(project)):
-                before = found.get(key, Spending(0.0))
-                found[key] = Spending(before.spent + spent, before.hourly + hourly)
+                before = found.get(key, CurrentSpending(0.0))
+                found[key] = CurrentSpending(before.spent + spent, before.hourly + hourly)
         return found
 
     def _find_limited_owners(self, jobs: Sequence[Job]) -> dict[str, Job | Project]:
@@ -150,101 +150,101 @@ class Costs(OnBehalf):
         owners |= {set_id: self._store.job(set_id) for set_id in {job.member_of for job in jobs} if set_id}
         return {key: owner for key, owner in owners.items() if owner and owner.cost_limit}
 
-    def _measure_allowance(self, owner: Job | Project, unbooked: Spending | None, now: float) -> Allowance:
+    def _measure_allowance(self, owner: Job | Project, unbooked: CurrentSpending | None, now: float) -> CostAllowance:
         assert owner.cost_limit is not None
         limit = owner.cost_limit.in_month(now) if isinstance(owner, Project) else owner.cost_limit
-        return Allowance(owner, limit, _add_booked(self.sum(select_limited(owner, limit)), unbooked))
+        return CostAllowance(owner, limit, _add_booked(self.sum(select_limited(owner, limit)), unbooked))
 
     def require_prices(self) -> None:
         """Raises InvalidSpec if no cost limit could ever be reached."""
         if self.currency is None:
-            raise InvalidSpec(FieldError("max_cost", "needs prices, but this server has none; an operator must set `prices`"))
+            raise InvalidSpecError(FieldError("max_cost", "needs prices, but this server has none; an operator must set `prices`"))
 
-    def sum(self, selection: Selection) -> Totals:
-        return total(self._priced(selection))
+    def sum(self, selection: LedgerQuery) -> LedgerTotals:
+        return sum_entries(self._priced(selection))
 
     def gpu_types(self, job_id: str) -> frozenset[str]:
         """Return the known types of the GPUs that a job has held."""
-        shares = (share for entry, _ in self._priced(Selection(job_ids=[job_id])) for share in entry.shares if share.gpus)
-        return frozenset(label(dict(share.labels), GPU_TYPE) for share in shares) - {""}
+        shares = (share for entry, _ in self._priced(LedgerQuery(job_ids=[job_id])) for share in entry.shares if share.gpus)
+        return frozenset(get_label(dict(share.labels), GPU_TYPE) for share in shares) - {""}
 
-    def rate(self, shares: tuple[Share, ...], at: float) -> Rate:
+    def rate(self, shares: tuple[HardwareShare, ...], at: float) -> HourlyRate:
         """Return the price of an hour at ``at`` (Unix seconds)."""
         return self._rate(shares, [float("-inf"), *self._changes][bisect_right(self._changes, at)])
 
-    def of_incidents(self, job_id: str, incidents: Sequence[Incident], first: int = 0) -> list[Totals]:
+    def sum_by_incident(self, job_id: str, incidents: Sequence[Incident], first: int = 0) -> list[LedgerTotals]:
         """Return the part that each of ``incidents[first:]`` has in the job's failures. ``incidents``: all of the job, oldest first."""
-        periods = self._priced(Selection("period", earliest_cost_at(incidents, first), job_ids=[job_id]))
+        periods = self._priced(LedgerQuery("period", earliest_cost_at(incidents, first), job_ids=[job_id]))
         return divide_failures(periods, incidents)[first:]
 
-    def of_incident(self, incident: Incident) -> Totals:
+    def of_incident(self, incident: Incident) -> LedgerTotals:
         incidents = self._store.brief_incidents(incident.job_id)
         keys = [other.key for other in incidents]
         if incident.key not in keys:  # its job has just been deleted
-            return Totals()
-        return self.of_incidents(incident.job_id, incidents, keys.index(incident.key))[0]
+            return LedgerTotals()
+        return self.sum_by_incident(incident.job_id, incidents, keys.index(incident.key))[0]
 
-    def usage(self, group_by: str, since: float | None = None, until: float | None = None) -> tuple[list[UsageGroup], Totals]:
+    def usage(self, group_by: str, since: float | None = None, until: float | None = None) -> tuple[list[UsageSubtotal], LedgerTotals]:
         """Return the groups and their sum, including deleted jobs. Days come in order, other groups with the most expensive first."""
-        priced = self._priced(Selection(group_by, since, until))
+        priced = self._priced(LedgerQuery(group_by, since, until))
         groups = [
-            UsageGroup(_key_text(key), members[0][0].name if group_by == "job" else None, total(members))
-            for key, members in _grouped(priced).items()
+            UsageSubtotal(_key_text(key), members[0][0].name if group_by == "job" else None, sum_entries(members))
+            for key, members in _group_by_key(priced).items()
         ]
         groups.sort(key=lambda group: group.key or "")
         if group_by != "day":
             groups.sort(key=lambda g: [-sum(amounts.values()) for amounts in (g.totals.costs, g.totals.gpu_hours, g.totals.cpu_hours)])
-        return groups, total(priced)
+        return groups, sum_entries(priced)
 
-    def idle(self, since: float | None = None, until: float | None = None) -> IdleReport | None:
+    def idle(self, since: float | None = None, until: float | None = None) -> IdleGpuReport | None:
         """Return the GPU time that no job held. None unless the principal may view all projects, because it reveals their usage."""
         if not self.principal.may(Permission.MONITOR):
             return None
-        now, days = self._clock.now(), defaultdict[str, list[tuple[Capacity, Rate]]](list)
+        now, days = self._clock.now(), defaultdict[str, list[tuple[GpuCapacity, HourlyRate]]](list)
         start, end = (self._store.capacity.first_record() or now) if since is None else since, now if until is None else min(until, now)
         for at, labels, seconds in self._store.capacity.sums(start, end, self._changes):
             valid_since = max((change for change in self._changes if change <= at), default=float("-inf"))
-            days[_key_text(at) or ""].append((seconds, self._rate((Share(1, 0, labels),), valid_since)))
-        whole = idle_total(pair for pairs in days.values() for pair in pairs)
-        return IdleReport(whole, max(0.0, end - start - whole.watched_s), {day: idle_total(pairs) for day, pairs in days.items()})
+            days[_key_text(at) or ""].append((seconds, self._rate((HardwareShare(1, 0, labels),), valid_since)))
+        whole = sum_idle_time(pair for pairs in days.values() for pair in pairs)
+        return IdleGpuReport(whole, max(0.0, end - start - whole.watched_s), {day: sum_idle_time(pairs) for day, pairs in days.items()})
 
-    def overall(self) -> Totals:
+    def overall(self) -> LedgerTotals:
         """Return the sum over all jobs ever. With a long history, it may be ``REUSE_S`` old."""
-        began, (until, totals) = self._clock.now(), self._overall.get(self.principal, (0.0, Totals()))
+        began, (until, totals) = self._clock.now(), self._overall.get(self.principal, (0.0, LedgerTotals()))
         if began >= until:
-            totals = total(self._priced(Selection()))
+            totals = sum_entries(self._priced(LedgerQuery()))
             self._overall[self.principal] = (began + REUSE_S if self._clock.now() - began > SLOW_S else 0.0, totals)
         return totals
 
-    def _priced(self, selection: Selection) -> Priced:
+    def _priced(self, selection: LedgerQuery) -> PricedEntries:
         visible = self.principal.reach(Permission.VIEW)
         projects = selection.projects if visible is None else visible.intersection(selection.projects or visible)
         entries = self._store.ledger.entries(replace(selection, projects=projects), self._changes)
         return [(part, self.rate(part.shares, part.start)) for entry in entries for part in split_entry(entry)]
 
 
-def select_limited(owner: Job | Project, limit: CostLimit) -> Selection:
+def select_limited(owner: Job | Project, limit: CostLimit) -> LedgerQuery:
     """Return the periods that count toward a limit."""
     if isinstance(owner, Project):
-        return Selection(since=limit.month, projects=[owner.name])
-    return Selection(set_ids=[owner.id]) if owner.set_state else Selection(job_ids=[owner.id])
+        return LedgerQuery(since=limit.month, projects=[owner.name])
+    return LedgerQuery(set_ids=[owner.id]) if owner.set_state else LedgerQuery(job_ids=[owner.id])
 
 
 def _project_key(name: str) -> str:
     return f"project {name}"
 
 
-def _add_booked(booked: Totals, unbooked: Spending | None) -> Spending:
+def _add_booked(booked: LedgerTotals, unbooked: CurrentSpending | None) -> CurrentSpending:
     """While nothing runs, the rate is the average so far."""
     spent = booked.cost() or 0.0
     if unbooked is not None and unbooked.hourly:
-        return Spending(spent + unbooked.spent, unbooked.hourly, missing=booked.missing_prices)
+        return CurrentSpending(spent + unbooked.spent, unbooked.hourly, missing=booked.missing_prices)
     hourly = spent / booked.held_s * HOUR if booked.held_s else 0.0
-    return Spending(spent, hourly, missing=booked.missing_prices)
+    return CurrentSpending(spent, hourly, missing=booked.missing_prices)
 
 
-def _grouped(priced: Priced) -> defaultdict[str | float | None, Priced]:
-    groups: defaultdict[str | float | None, Priced] = defaultdict(list)
+def _group_by_key(priced: PricedEntries) -> defaultdict[str | float | None, PricedEntries]:
+    groups: defaultdict[str | float | None, PricedEntries] = defaultdict(list)
     for pair in priced:
         groups[pair[0].key].append(pair)
     return groups

@@ -16,11 +16,11 @@ import xxhash
 
 from keepstep.common.validation.file_paths import is_plain_path
 from keepstep.state.tree import StateError
-from orchestrator.errors import NotFound, Refused
-from orchestrator.ports import Archive
+from orchestrator.errors import NotFoundError, RefusedError
+from orchestrator.ports import ArchiveStream
 from workers.files import index, outputs
 from workers.files.script_files import BACKUP, KEPT, SCRIPT_TOPS
-from workers.files.tree import MAX_DEPTH, is_below, locate, walk
+from workers.files.tree import MAX_DEPTH, is_below, locate_file, walk_files
 from workers.storage.folders import LocalFolder, Untrusted, open_folder
 from workers.system.memory_budget import ListTooLarge, MemoryBudget, estimate_size
 
@@ -32,7 +32,7 @@ END_OF_TAR = bytes(2 * tarfile.BLOCKSIZE)
 
 
 @dataclass(frozen=True)
-class JobFile:
+class JobFileEntry:
     """``xxh3``: None if the file lies where the script wrote it. ``stored_at``: its path in the job's folder."""
 
     path: str
@@ -41,89 +41,89 @@ class JobFile:
     stored_at: str
 
 
-class JobFiles:
+class JobFileReader:
     """``names``: of the job's outputs. All methods raise OSError if storage fails."""
 
     def __init__(self, job_id: str, storage_url: str, names: Iterable[str]) -> None:
         self._job_id, self._url, self._names = job_id, storage_url, tuple(names)
         self._root = open_folder(storage_url)
 
-    def below(self, top: str = "") -> list[JobFile]:
+    def below(self, top: str = "") -> list[JobFileEntry]:
         """Return the files at or below ``top``, sorted by path. Raises Refused ``files_damaged``, ``too_many_files``."""
         if top and not is_plain_path(top):
             return []
         try:
             found = list(islice(self._select(top), MAX_LISTED + 1))
         except ListTooLarge as error:
-            raise Refused("too_many_files", f"{error}, or name a folder with fewer") from error
+            raise RefusedError("too_many_files", f"{error}, or name a folder with fewer") from error
         except StateError as error:
-            raise Refused("files_damaged", f"the files of job {self._job_id} cannot be listed: {error}") from error
+            raise RefusedError("files_damaged", f"the files of job {self._job_id} cannot be listed: {error}") from error
         if len(found) > MAX_LISTED:
-            raise Refused("too_many_files", f"job {self._job_id} has more than {MAX_LISTED} such files; name a folder with fewer")
+            raise RefusedError("too_many_files", f"job {self._job_id} has more than {MAX_LISTED} such files; name a folder with fewer")
         return sorted(found, key=lambda file: file.path)
 
     def _budget(self) -> MemoryBudget:
         return MemoryBudget(self._url, LIST_BYTES)
 
-    def _select(self, top: str) -> Iterator[JobFile]:
+    def _select(self, top: str) -> Iterator[JobFileEntry]:
         budget = self._budget()
         for file in self._candidates(top):
             if not top or is_below(file.path, top):
                 budget.charge(file.path, file.xxh3 or "")
                 yield file
 
-    def _candidates(self, top: str) -> Iterator[JobFile]:
+    def _candidates(self, top: str) -> Iterator[JobFileEntry]:
         for name in self._names:
             folder = f"{outputs.FOLDER}/{name}"
             if not top or is_below(top, folder) or is_below(folder, top):
                 for file in outputs.stream_manifest(self._root.child(outputs.FOLDER), name):
                     path = f"{folder}/{file.path}"
-                    yield JobFile(path, file.bytes, file.xxh3, path)
+                    yield JobFileEntry(path, file.bytes, file.xxh3, path)
         tops = [top or one for one in (*SCRIPT_TOPS, KEPT) if not top or is_below(top, one)]
         if isinstance(root := self._root, LocalFolder):
-            for path, info in (found for one in tops for found in walk(root, one, self._budget())):
+            for path, info in (found for one in tops for found in walk_files(root, one, self._budget())):
                 if top and stat.S_ISDIR(info.st_mode):  # a download always has a ``top``, and must be complete
                     raise StateError(f"{path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders deep; name a path without it")
                 if stat.S_ISREG(info.st_mode) and is_plain_path(path):
-                    yield JobFile(path, info.st_size, None, path)
+                    yield JobFileEntry(path, info.st_size, None, path)
         elif tops:
             indexes = index.scan_indexes(index.files_folder(self._url), top, INDEXES_BYTES, self._budget())
-            for path, version in index.newest(indexes).items():
+            for path, version in index.find_newest_versions(indexes).items():
                 if version.data is not None and not is_below(path, BACKUP):
-                    yield JobFile(path, version.bytes, version.xxh3, f"{index.FOLDER}/{index.DATA}/{version.data}")
+                    yield JobFileEntry(path, version.bytes, version.xxh3, f"{index.FOLDER}/{index.DATA}/{version.data}")
 
-    def get(self, path: str) -> JobFile:
+    def get(self, path: str) -> JobFileEntry:
         """Raises NotFound ``file_not_found``, and like ``below``."""
         if found := next((file for file in self.below(path) if file.path == path), None):
             return found
         raise self._not_found(path)
 
-    def find(self, path: str) -> list[JobFile]:
+    def find(self, path: str) -> list[JobFileEntry]:
         """Return the file at ``path``, or the files of that folder. Raises like ``get``."""
         found = self.below(path) if path else []
         if not found:
             raise self._not_found(path)
         return found
 
-    def _not_found(self, path: str) -> NotFound:
+    def _not_found(self, path: str) -> NotFoundError:
         job = self._job_id
         if path in (f"{outputs.FOLDER}/{name}" for name in self._names) and not self.below(path):
-            return NotFound("file_not_found", f"job {job} stores {path} only when it succeeds; GET /api/v1/jobs/{job} shows its state")
-        return NotFound(
+            return NotFoundError("file_not_found", f"job {job} stores {path} only when it succeeds; GET /api/v1/jobs/{job} shows its state")
+        return NotFoundError(
             "file_not_found", f"job {job} has no file {path!r}; `keepstep files {job}` and GET /api/v1/jobs/{job}/files list all"
         )
 
-    def pack_folder(self, folder: str, files: list[JobFile], now: float) -> Archive:
+    def pack_folder(self, folder: str, files: list[JobFileEntry], now: float) -> ArchiveStream:
         """Return the ``files`` of a folder as a tar that unpacks to the folder's name. ``now``: their date, in Unix seconds."""
         above = folder.removesuffix(posixpath.basename(folder))
 
-        def header(file: JobFile) -> bytes:
+        def header(file: JobFileEntry) -> bytes:
             entry = tarfile.TarInfo(file.path.removeprefix(above))
             entry.size = file.bytes
             entry.mtime = int(now)
             return entry.tobuf(tarfile.GNU_FORMAT, "utf-8")
 
-        def padding(file: JobFile) -> bytes:
+        def padding(file: JobFileEntry) -> bytes:
             return bytes(-file.bytes % tarfile.BLOCKSIZE)
 
         def chunks() -> Generator[bytes]:
@@ -135,22 +135,22 @@ class JobFiles:
 
         size = sum(len(header(file)) + file.bytes + len(padding(file)) for file in files)
         memory = sum(estimate_size(file.path, file.xxh3 or "") for file in files)
-        return Archive(size + len(END_OF_TAR), chunks(), memory)
+        return ArchiveStream(size + len(END_OF_TAR), chunks(), memory)
 
-    def check(self, file: JobFile) -> None:
+    def check(self, file: JobFileEntry) -> None:
         """Raise Refused ``files_damaged`` if a file that KeepStep has stored is missing or has another size, or if we may not read it."""
-        folder, name = locate(self._root, file.stored_at)
+        folder, name = locate_file(self._root, file.stored_at)
         if file.xxh3 is not None and folder.size(name) != file.bytes:
-            raise Refused("files_damaged", f"{file.path} was changed or removed in storage. If the job is running, try again")
+            raise RefusedError("files_damaged", f"{file.path} was changed or removed in storage. If the job is running, try again")
         if isinstance(folder, LocalFolder):
             try:
                 folder.open(name).close()
             except (PermissionError, Untrusted) as error:
-                raise Refused("files_damaged", f"{file.path} cannot be read with the rights of job {self._job_id}: {error}") from error
+                raise RefusedError("files_damaged", f"{file.path} cannot be read with the rights of job {self._job_id}: {error}") from error
 
-    def read(self, file: JobFile, start: int, end: int, verify: bool = False) -> Generator[bytes]:
+    def read(self, file: JobFileEntry, start: int, end: int, verify: bool = False) -> Generator[bytes]:
         """Yield the bytes from ``start`` up to ``end``. ``verify``: raise OSError before the last ones if the checksum is wrong."""
-        folder, name = locate(self._root, file.stored_at)
+        folder, name = locate_file(self._root, file.stored_at)
         digest = xxhash.xxh3_64()
         with folder.open(name) as opened:
             opened.seek(start)

@@ -9,13 +9,13 @@ from dataclasses import replace
 from keepstep.protocol.status_page import MAX_STEP
 from keepstep.protocol.trial_facts import PROBE_COMMAND
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.logs import LogStore, read
-from orchestrator.core.experiments.decision import Score
-from orchestrator.core.experiments.trials import Curve, Point, Trial
-from orchestrator.core.ledger.totals import Selection
-from orchestrator.core.model.entities import Event, Job
-from orchestrator.services.jobs.results.costs import Costs
-from workers.metrics.history import MAX_ANSWER, JobHistory
+from orchestrator.adapters.storage.logs import LogStore, read_log
+from orchestrator.core.experiments.decision import MemberScore
+from orchestrator.core.experiments.trials import CurvePoint, TrialCurve, TrialResult
+from orchestrator.core.ledger.totals import LedgerQuery
+from orchestrator.core.model.entities import Job, JobEvent
+from orchestrator.services.jobs.results.costs import CostService
+from workers.metrics.history import MAX_ANSWER, JobMetricReader
 from workers.metrics.series import MEAN, STEP, TIME
 
 LOG_BYTES, FINGERPRINT_BYTES = 8 * 2**20, 256 * 2**20  # of one trial
@@ -23,21 +23,21 @@ NEAR = 1000  # steps
 MOST_EVENTS = 10_000
 
 
-class Measurements:
-    def __init__(self, store: SqlStore, costs: Costs, folder_of: Callable[[Job], str]) -> None:
+class MeasurementReader:
+    def __init__(self, store: SqlStore, costs: CostService, folder_of: Callable[[Job], str]) -> None:
         self._store, self._costs, self._folder_of = store, costs, folder_of
 
-    def curve(self, job: Job, metric: str, points: int = MAX_ANSWER, first: int = 0, last: int = MAX_STEP) -> Curve:
-        series = JobHistory(self._folder_of(job)).overview([metric], first, last, points).get(metric)
+    def curve(self, job: Job, metric: str, points: int = MAX_ANSWER, first: int = 0, last: int = MAX_STEP) -> TrialCurve:
+        series = JobMetricReader(self._folder_of(job)).overview([metric], first, last, points).get(metric)
         rows = [] if series is None else series[:, [STEP, TIME, MEAN]].tolist()
-        return [Point(int(step), at, float(f"{value:.7g}") if math.isfinite(value) else None) for step, at, value in rows]
+        return [CurvePoint(int(step), at, float(f"{value:.7g}") if math.isfinite(value) else None) for step, at, value in rows]
 
-    def score(self, job: Job, metric: str) -> Score:
+    def score(self, job: Job, metric: str) -> MemberScore:
         """Return the newest value up to the job's rung. A loss of NaN spoils it, because trainers report no scores that are NaN."""
         found, loss = self._newest(job, metric), None if metric == "loss" else self._newest(job, "loss")
-        return Score(None, None) if found is None else Score(found.step, None if loss and loss.value is None else found.value)
+        return MemberScore(None, None) if found is None else MemberScore(found.step, None if loss and loss.value is None else found.value)
 
-    def _newest(self, job: Job, metric: str) -> Point | None:
+    def _newest(self, job: Job, metric: str) -> CurvePoint | None:
         """The first look is short, so that no values are merged into a mean. A retry may have no value of its own yet."""
         last, near = job.stop_at or MAX_STEP, max(0, (job.stop_at or job.step or 0) - NEAR)
         if found := self.curve(job, metric, first=near, last=last) or self.curve(job, metric, last=last):
@@ -47,21 +47,26 @@ class Measurements:
             return self._newest(replace(parent, stop_at=job.origin.step), metric)
         return None
 
-    def running(self, job: Job) -> Trial:
-        return Trial(job, self._store.attempt(job.id, job.attempt))
+    def running(self, job: Job) -> TrialResult:
+        return TrialResult(job, self._store.attempt(job.id, job.attempt))
 
-    def ended(self, job: Job, metric: str) -> Trial:
+    def ended(self, job: Job, metric: str) -> TrialResult:
         store = self._store
-        trial = Trial(job, store.last_timed_attempt(job.id) or store.attempt(job.id, job.attempt), self.curve(job, metric))
-        events: list[Event] = store.events(job.id, MOST_EVENTS, None)[0]
+        trial = TrialResult(job, store.last_timed_attempt(job.id) or store.attempt(job.id, job.attempt), self.curve(job, metric))
+        events: list[JobEvent] = store.events(job.id, MOST_EVENTS, None)[0]
         logs, truncated = self._logs(trial)
         return replace(
-            trial, totals=self._costs.sum(Selection(job_ids=[job.id])), events=events, incidents=store.brief_incidents(job.id),
-            checkpoint=next(iter(store.checkpoints(job.id, 1, None)[0]), None), logs=logs, logs_truncated=truncated,
+            trial,
+            totals=self._costs.sum(LedgerQuery(job_ids=[job.id])),
+            events=events,
+            incidents=store.brief_incidents(job.id),
+            checkpoint=next(iter(store.checkpoints(job.id, 1, None)[0]), None),
+            logs=logs,
+            logs_truncated=truncated,
             gpu_types=self._costs.gpu_types(job.id),
-        )  # fmt: skip
+        )
 
-    def _logs(self, trial: Trial) -> tuple[dict[tuple[int, int], str], bool]:
+    def _logs(self, trial: TrialResult) -> tuple[dict[tuple[int, int], str], bool]:
         """Return the start of each log of rank 0, and whether they reach the limit. With fingerprints, read all ranks that train."""
         whole = trial.job.spec.trial is not None and trial.job.spec.trial.fingerprints
         store, left, logs = LogStore(self._folder_of(trial.job)), FINGERPRINT_BYTES if whole else LOG_BYTES, {}
@@ -72,6 +77,6 @@ class Measurements:
         for attempt, generation in store.generations():
             for rank, parts in store.ranks(attempt, generation).items():
                 if rank in wanted:
-                    data = read(parts, None, left).data
+                    data = read_log(parts, None, left).data
                     logs[generation, rank], left = data.decode(errors="replace"), left - len(data)
         return logs, left <= 0

@@ -10,10 +10,10 @@ import numpy as np
 from keepstep.protocol.status_page import MAX_STEP
 from keepstep.schemas import MetricPoint
 from orchestrator.errors import Unavailable
-from workers.metrics.history import JobHistory
-from workers.metrics.series import COUNT, MEAN, STEP, TIME, Series
+from workers.metrics.history import JobMetricReader
+from workers.metrics.series import COUNT, MEAN, STEP, TIME, SeriesArray
 
-Curves = dict[str, list[MetricPoint]]
+CurvesByName = dict[str, list[MetricPoint]]
 POINTS = 500  # per metric, by default
 
 
@@ -27,27 +27,27 @@ class MetricHistory:
         with self._opened() as history:
             return history.names()
 
-    def curves(self, names: Collection[str] = (), from_step: int = 0, to_step: int = MAX_STEP, points: int = POINTS) -> Curves:
+    def curves(self, names: Collection[str] = (), from_step: int = 0, to_step: int = MAX_STEP, points: int = POINTS) -> CurvesByName:
         """Return at most ``points`` per metric, ordered by name."""
         with self._opened() as history:
             found = history.overview(names, from_step, to_step, points)
         return {name: _points(series) for name, series in found.items()}
 
-    def values(self, names: Collection[str], from_step: int) -> tuple[Curves, int | None]:
+    def values(self, names: Collection[str], from_step: int) -> tuple[CurvesByName, int | None]:
         """Return a page of all stored points, and the first step of the next page, if there is one."""
         with self._opened() as history:
             found, following = history.page(names, from_step)
         return {name: _points(series) for name, series in found.items()}, following
 
     @contextmanager
-    def _opened(self) -> Iterator[JobHistory]:
+    def _opened(self) -> Iterator[JobMetricReader]:
         try:
-            yield JobHistory(self._url)
+            yield JobMetricReader(self._url)
         except Exception as error:  # storage libraries raise many types
             raise Unavailable(f"storage: cannot read the job's metrics: {error}") from error
 
 
-def _points(series: Series) -> list[MetricPoint]:
+def _points(series: SeriesArray) -> list[MetricPoint]:
     times = np.datetime_as_string(np.rint(series[:, TIME] * 1000).astype("datetime64[ms]"), timezone="UTC")
     stored = series[:, MEAN:COUNT].T.astype(np.float32)
     values = stored.astype(bytes).astype(float).astype(object)  # through text, so that 0.1 does not become 0.10000000149

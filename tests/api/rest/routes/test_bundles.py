@@ -23,7 +23,7 @@ from fsspec.implementations.local import LocalFileSystem
 
 from api.http import body, threads
 from orchestrator.adapters.storage.bundles import MAX_PACKED
-from orchestrator.adapters.storage.zip_check import check
+from orchestrator.adapters.storage.zip_check import check_zip
 from tests.api.archives import zip_of
 from tests.api.conftest import TOKEN, Running
 from tests.machine_speed import limit_cpu_time
@@ -303,4 +303,4 @@ def test_deep_folders_take_no_longer_than_others(tmp_path: Path) -> None:
     archive = tmp_path / "deep.zip"
     archive.write_bytes(zip_of(*((f"{'a/' * 500}{number}", b"") for number in range(1000))))
     with limit_cpu_time(million_additions=40):
-        check(archive)
+        check_zip(archive)

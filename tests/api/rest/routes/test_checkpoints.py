@@ -19,16 +19,16 @@ import pytest
 from safetensors.numpy import load
 from typer.testing import CliRunner
 
-from keepstep.cli.commands.checkpoints import _condition as condition
+from keepstep.cli.commands.checkpoints import _describe_condition as condition
 from keepstep.cli.main import app
 from keepstep.snapshot.formats.checkpoint_format import folder_name
 from orchestrator.adapters.storage.checkpoints import READERS
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, Running
 from tests.api.server_state import job as job  # a fixture
 from tests.api.server_state import store_checkpoints
-from workers.checkpoint.catalog import remove
+from workers.checkpoint.catalog import remove_checkpoint
 from workers.checkpoint.damage import corrupt_byte
 from workers.contract.messages import CheckpointRecord
 
@@ -85,9 +85,9 @@ def test_a_pin_keeps_it_from_retention(ask: Ask, job: tuple[str, list[Checkpoint
     for _ in range(2):
         assert ask("POST", "/10/pin").json()["pinned"] is True
     assert listed(ask)[1] == (10, False, None, True)
-    assert not remove(job[1][0].url)
+    assert not remove_checkpoint(job[1][0].url)
     assert ask("POST", "/10/unpin").json()["pinned"] is False
-    assert remove(job[1][0].url)
+    assert remove_checkpoint(job[1][0].url)
     gone = ask("POST", "/10/pin")
     assert (gone.status_code, gone.json()["code"]) == (404, "checkpoint_not_found")
     assert not Path(job[1][0].url).exists()
@@ -169,7 +169,7 @@ def test_the_list_shows_non_finite_metrics(finite: bool, said: str) -> None:
 
 
 def test_a_checkpoint_that_retention_removes_during_a_read_is_gone_not_damaged(ask: Ask, job: tuple[str, list[CheckpointRecord]]) -> None:
-    assert remove(job[1][0].url)
+    assert remove_checkpoint(job[1][0].url)
     answer = ask("POST", "/10/verify")
     assert (answer.status_code, answer.json()["code"]) == (404, "checkpoint_not_found")
     assert listed(ask) == [(20, False, None, False)]
@@ -186,7 +186,7 @@ def test_a_missing_folder_means_that_storage_is_unavailable(ask: Ask, server: Ru
 def test_a_cancel_removes_only_the_base_checkpoint(server: Running, job: tuple[str, list[CheckpointRecord]]) -> None:
     job_id, records = job
     store = server.control.store
-    store.save_step(JobStep(replace(store.job(job_id), attempt=1), None), server.control.leadership.require())
+    store.save_step(JobUpdate(replace(store.job(job_id), attempt=1), None), server.control.leadership.require())
     base = Path(records[0].url).with_name(folder_name(19, 1, 0, is_base=True))
     base.mkdir()
     server.http.post(f"/api/v1/jobs/{job_id}/cancel").raise_for_status()

@@ -19,10 +19,10 @@ from keepstep.cli.main import app
 from keepstep.client.client import Client
 from keepstep.client.errors import ApiError, BadInput
 from keepstep.client.transfer import upload
-from keepstep.client.transfer.upload_manifest import Manifest, checksum, upload_id
+from keepstep.client.transfer.upload_manifest import UploadManifest, make_upload_id, part_checksum
 from orchestrator.adapters.db.tables import JOBS
-from orchestrator.adapters.storage.uploads import Uploads
-from orchestrator.core.lifecycle.group_spec import group_spec
+from orchestrator.adapters.storage.uploads import UploadStore
+from orchestrator.core.lifecycle.group_spec import build_group_spec
 from orchestrator.core.model.entities import Attempt
 from orchestrator.core.model.states import AttemptState
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
@@ -50,7 +50,7 @@ def on_a_node(server: Running, job_id: str, node_name: str = "node") -> dict[str
     assert job is not None
     node, attempt = Node(server.state_dir / node_name), Attempt(job_id, 1, AttemptState.PLANNED, (NodePlace(0, "n"),), 1, 0, 0, 0.0)
     try:
-        node.prepare(group_spec(job, attempt, server.control.roots))
+        node.prepare(build_group_spec(job, attempt, server.control.roots))
     finally:
         node.close()
     top = node.work / "inputs/data"
@@ -90,7 +90,7 @@ def test_an_upload_reaches_a_job_and_stays_while_the_job_needs_it(server: Runnin
     with pytest.raises(ApiError, match=f"is an input of {job_id}"):
         Client().delete_upload(upload["id"])
 
-    next((server.state_dir / "storage/uploads").rglob(checksum(bytes(1000)))).write_bytes(b"1" * 1000)
+    next((server.state_dir / "storage/uploads").rglob(part_checksum(bytes(1000)))).write_bytes(b"1" * 1000)
     with pytest.raises(UnusableJob, match="is damaged at 'zeros'"):
         on_a_node(server, job_id, "another")
     end(server, job_id)
@@ -145,7 +145,7 @@ def test_a_file_that_changes_during_the_upload_is_named(server: Running, data: P
 
 
 def test_only_abandoned_uploads_are_removed(server: Running, data: Path) -> None:
-    kept, uploads = Client().upload(data / "a.txt"), Uploads(server.control.roots.uploads)
+    kept, uploads = Client().upload(data / "a.txt"), UploadStore(server.control.roots.uploads)
     interrupted(data)
     uploads.remove_incomplete(time.time() - 3600)
     assert len(Client().uploads()) == 2
@@ -156,23 +156,23 @@ def test_only_abandoned_uploads_are_removed(server: Running, data: Path) -> None
 @pytest.mark.parametrize("files", [{"../x": 1}, {"/x": 1}, {"a": 1, "a/b/c": 0}, {"a": 5}, {"a": "1"}, {}])
 def test_a_manifest_that_cannot_be_a_folder_is_refused(files: dict[str, int]) -> None:
     with pytest.raises(ValueError, match=r"file"):
-        Manifest.parse(Manifest(files, 1, [checksum(b"x")]).encode())
+        UploadManifest.parse(UploadManifest(files, 1, [part_checksum(b"x")]).encode())
 
 
 def test_damaged_requests_store_nothing(server: Running) -> None:
-    manifest = Manifest({"a": 1}, 1, [checksum(b"x")]).encode()
-    route = f"/api/v1/uploads/{upload_id('a', manifest)}"
+    manifest = UploadManifest({"a": 1}, 1, [part_checksum(b"x")]).encode()
+    route = f"/api/v1/uploads/{make_upload_id('a', manifest)}"
     assert server.http.put(route, content=manifest.replace(b'"a"', b'"b"')).json()["code"] == "bad_upload"
-    assert server.http.put(f"{route}/parts/{checksum(b'x')}", content=b"x").json()["code"] == "upload_not_found"
+    assert server.http.put(f"{route}/parts/{part_checksum(b'x')}", content=b"x").json()["code"] == "upload_not_found"
     server.http.put(route, content=manifest)
-    assert server.http.put(f"{route}/parts/{checksum(b'x')}", content=b"y").json()["code"] == "bad_upload"
-    assert server.http.put(route, content=manifest).json()["missing"] == [checksum(b"x")]
+    assert server.http.put(f"{route}/parts/{part_checksum(b'x')}", content=b"y").json()["code"] == "bad_upload"
+    assert server.http.put(route, content=manifest).json()["missing"] == [part_checksum(b"x")]
 
 
 @pytest.mark.slow
 def test_uploads_work_in_a_bucket(s3_url: str) -> None:  # noqa: F811
-    uploads, manifest = Uploads(s3_url), Manifest({"a": 1}, 1, [checksum(b"x")]).encode()
-    begun, (part,) = uploads.announce(upload_id("a", manifest), manifest)
+    uploads, manifest = UploadStore(s3_url), UploadManifest({"a": 1}, 1, [part_checksum(b"x")]).encode()
+    begun, (part,) = uploads.announce(make_upload_id("a", manifest), manifest)
     uploads.put_part(begun.id, part, b"x")
     assert uploads.announce(begun.id, manifest) == (*uploads.all(), [])
     uploads.remove(begun.id)

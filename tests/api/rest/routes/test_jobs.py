@@ -13,9 +13,9 @@ from urllib.parse import quote
 import httpx
 import pytest
 
-from api.http.timestamps import utc
-from api.rest.routes.jobs import fingerprint
-from orchestrator.core.model.states import Desired
+from api.http.timestamps import format_utc
+from api.rest.routes.jobs import fingerprint_spec
+from orchestrator.core.model.states import DesiredJobState
 from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.awkward_texts import ARGV
 from tests.api.conftest import Running
@@ -135,7 +135,7 @@ def test_a_cancel_by_force_is_one_without_grace(server: Running) -> None:
     both = server.http.post(f"/api/v1/jobs/{job}/cancel", json={"grace_s": 5, "force": True})
     assert (both.status_code, [e["field"] for e in both.json()["errors"]]) == (422, ["force"])
     assert "use either force or grace_s" in both.json()["errors"][0]["message"]
-    assert server.control.service.job(job).desired is Desired.RUN
+    assert server.control.service.job(job).desired is DesiredJobState.RUN
     assert server.http.post(f"/api/v1/jobs/{job}/cancel", json={"force": True}).status_code == 200
     forced = server.control.service.job(job)
     assert (forced.grace_s, forced.forced) == (0, True)
@@ -210,7 +210,7 @@ def test_the_idempotency_fingerprint_ignores_default_values() -> None:
     chosen = {"name": "a", "framework": "plain", "command": ["true"], "resources": {"nodes": 2}}
     written_out = {**chosen, "priority": 50, "secrets": {}, "resources": {"nodes": 2, "gpus_per_node": 0}}
     expected = sha256(json.dumps(chosen, sort_keys=True).encode()).hexdigest()
-    assert {fingerprint(JobSpec.model_validate(body)) for body in (chosen, written_out)} == {expected}
+    assert {fingerprint_spec(JobSpec.model_validate(body)) for body in (chosen, written_out)} == {expected}
 
 
 def test_same_key_and_body_is_the_same_job(server: Running) -> None:
@@ -328,5 +328,5 @@ def _references(node: Any) -> set[str]:
 
 
 def test_times_are_utc_with_z() -> None:
-    assert utc(0.0) == "1970-01-01T00:00:00.000Z"
-    assert utc(1790000000.1234) == "2026-09-21T14:13:20.123Z"
+    assert format_utc(0.0) == "1970-01-01T00:00:00.000Z"
+    assert format_utc(1790000000.1234) == "2026-09-21T14:13:20.123Z"

@@ -16,13 +16,13 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from api.http import threads
 from api.rest import log_stream
-from api.rest.log_stream import SKIPPED, Cursor, parse_cursor
+from api.rest.log_stream import SKIPPED, LogStreamCursor, parse_cursor
 from keepstep.client.transport import StreamEvent
-from orchestrator.adapters.storage.logs import LONGEST_LINE, LogStore, Position, cut, read
+from orchestrator.adapters.storage.logs import LONGEST_LINE, LogPosition, LogStore, read_log, split_lines
 from tests.api.conftest import Running
 from tests.api.job_logs import Logs, restarted
 from workers.logs.parts import PART_BYTES
-from workers.logs.retention import GONE, remove_old
+from workers.logs.retention import GONE, remove_old_logs
 
 EMOJI = "🚀"
 
@@ -223,7 +223,7 @@ def test_output_deleted_to_make_room_is_marked(server: Running) -> None:
     first = next(event for event in logs.follow() if event.kind == "log")
     for generation in range(5):
         os.truncate(logs.write(b"", generation=generation), PART_BYTES * 2)
-    remove_old(logs.folder.parent, [0], 5)
+    remove_old_logs(logs.folder.parent, [0], 5)
     assert logs.read(generation=0) == f"[rank 0] {GONE.decode()}"
     assert logs.read(generation=0, rank=0, tail=10) == GONE.decode()
     rest = [event.data["text"] for event in logs.follow(first.id, generation=0) if event.kind == "log"]
@@ -248,12 +248,12 @@ def test_a_part_that_is_rotated_between_listing_and_reading_is_read_at_the_next_
     path.write_bytes(b"1\n2\n3\n")
     store = LogStore(str(tmp_path))
     listed = store.ranks(1, 0)[0]
-    after = read(listed, None, 4).position(4)
+    after = read_log(listed, None, 4).position(4)
     path.rename(path.with_suffix(".log.1"))
     path.write_bytes(b"4\n5\n6\n7\n")
-    chunk = read(listed, after, 100)
+    chunk = read_log(listed, after, 100)
     assert (chunk.data, chunk.skipped) == (b"", False)
-    chunk = read(store.ranks(1, 0)[0], after, 100)
+    chunk = read_log(store.ranks(1, 0)[0], after, 100)
     assert (chunk.data, chunk.skipped) == (b"3\n4\n5\n6\n7\n", False)
 
 
@@ -363,15 +363,15 @@ def test_only_logs_are_read(tmp_path: Path) -> None:
 
 
 def test_cut() -> None:
-    assert cut(b"a\nb\nc", flush=False) == [b"a\n", b"b\n"]
-    assert cut(b"a\nb\nc", flush=True) == [b"a\n", b"b\n", b"c"]
-    assert cut(b"", flush=True) == []
+    assert split_lines(b"a\nb\nc", flush=False) == [b"a\n", b"b\n"]
+    assert split_lines(b"a\nb\nc", flush=True) == [b"a\n", b"b\n", b"c"]
+    assert split_lines(b"", flush=True) == []
     stuck = b"\x80" * (LONGEST_LINE + 5)  # never a border of a character: still moves on
-    assert b"".join(cut(stuck, flush=True)) == stuck
+    assert b"".join(split_lines(stuck, flush=True)) == stuck
 
 
 def test_cursor_round_trip() -> None:
-    cursor = Cursor(3, 12, {0: Position("123", 45), 7: Position("n0", 0)})
+    cursor = LogStreamCursor(3, 12, {0: LogPosition("123", 45), 7: LogPosition("n0", 0)})
     assert parse_cursor(str(cursor)) == cursor
-    assert parse_cursor(str(Cursor(0, 0))) == Cursor(0, 0)
+    assert parse_cursor(str(LogStreamCursor(0, 0))) == LogStreamCursor(0, 0)
     assert json.dumps(str(cursor)) == '"a3.g12:0=123.45,7=n0.0"'

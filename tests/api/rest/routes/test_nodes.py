@@ -12,12 +12,12 @@ import pytest
 from keepstep import Client
 from keepstep.client import ApiError
 from keepstep.reasons import EventReason, Reason
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.model.entities import Event
+from orchestrator.core.model.entities import JobEvent
 from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
-from orchestrator.services.notifications.dispatcher import Courier
+from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
+from orchestrator.services.notifications.dispatcher import NotificationDispatcher
 from tests.api.awkward_texts import EVIL, PROSE, control_characters
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
@@ -36,7 +36,7 @@ def cluster() -> SimCluster:
 
 def sicken(server: Running, cluster: SimCluster, **texts: str) -> None:
     store, reports = server.control.store.nodes, {"node0": HealthReport((replace(fault(), **texts),), "", 0)}
-    store.save(plan_nodes(NodeWorld(store.records(), cluster.nodes(), reports=reports), server.control.clock.now()), None)
+    store.save(plan_nodes(NodePlanInput(store.records(), cluster.nodes(), reports=reports), server.control.clock.now()), None)
 
 
 def test_a_job_waits_for_a_cordon_and_says_so(server: Running) -> None:
@@ -112,13 +112,13 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     control.reconciler.once()
     failing = JobDecision(control.store.job(server.submit(name="<!channel>")["id"]), None, control.clock.now())
     failing.tell(EventReason.CURVE_JUMPED, "`loss` went from 1 to 5")
-    failing.job_is(JobState.FAILED, Reason.USER_ERROR, "private output")
+    failing.set_job_state(JobState.FAILED, Reason.USER_ERROR, "private output")
     control.store.save_step(failing.step(), control.leadership.require())
     done = replace(control.store.job(server.submit()["id"]), state=JobState.SUCCEEDED, reason="Completed")
-    control.store.save_step(JobStep(done, None, (Event(done.id, control.clock.now(), "Completed", ""),)), control.leadership.require())
+    control.store.save_step(JobUpdate(done, None, (JobEvent(done.id, control.clock.now(), "Completed", ""),)), control.leadership.require())
     control.targets.webhook_url, clock = url, SimClock(control.clock.now() + 60)
-    assert Courier(control.store.outbox, control.targets, clock, lambda: None).once() == []
-    courier = Courier(control.store.outbox, control.targets, clock, control.leadership.require)
+    assert NotificationDispatcher(control.store.outbox, control.targets, clock, lambda: None).once() == []
+    courier = NotificationDispatcher(control.store.outbox, control.targets, clock, control.leadership.require)
     for receiver.status in (503, 204, 204):
         wait(courier.once())
     assert receiver.received[0].keys() >= {"id", "at", "event", "node", "job_id", "text"}
@@ -134,5 +134,5 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     with pytest.raises(ApiError, match="KEEPSTEP_WEBHOOK_URL"):
         Client().remove_target("webhook_url")
     control.targets.webhook_url = None
-    Courier(control.store.outbox, control.targets, clock, control.leadership.require).once()
+    NotificationDispatcher(control.store.outbox, control.targets, clock, control.leadership.require).once()
     assert Client().targets() == []

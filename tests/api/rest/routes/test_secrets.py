@@ -12,7 +12,7 @@ import pytest
 from cryptography.fernet import Fernet
 
 from keepstep.client.errors import SettingsError
-from orchestrator.settings import load, secrets_keys
+from orchestrator.settings import load_server_settings, secrets_keys
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 
@@ -164,19 +164,19 @@ def test_a_value_in_place_of_a_name_is_not_printed(server: Running, tmp_path: Pa
 
 
 def test_keys_come_from_the_setting_else_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert secrets_keys(load(tmp_path), make=False) == ()
-    made = secrets_keys(load(tmp_path), make=True)
-    assert secrets_keys(load(tmp_path), make=True) == made == secrets_keys(load(tmp_path), make=False)
+    assert secrets_keys(load_server_settings(tmp_path), make=False) == ()
+    made = secrets_keys(load_server_settings(tmp_path), make=True)
+    assert secrets_keys(load_server_settings(tmp_path), make=True) == made == secrets_keys(load_server_settings(tmp_path), make=False)
     newer = Fernet.generate_key().decode()
     (tmp_path / "secrets.key").write_text(f"{newer}\n{made[0]}\n")
-    assert secrets_keys(load(tmp_path), make=True) == (newer, *made)
+    assert secrets_keys(load_server_settings(tmp_path), make=True) == (newer, *made)
     monkeypatch.setenv("KEEPSTEP_SECRETS_KEY", f"{made[0]},{newer}")
-    assert secrets_keys(load(tmp_path), make=True) == (*made, newer)
+    assert secrets_keys(load_server_settings(tmp_path), make=True) == (*made, newer)
     monkeypatch.setenv("KEEPSTEP_SECRETS_KEY", f"{made[0]},too-short")
     with pytest.raises(SettingsError, match=r"secrets_key: .*key 2 must be 32 random bytes") as error:
-        load(tmp_path)
+        load_server_settings(tmp_path)
     assert "too-short" not in str(error.value)
     monkeypatch.delenv("KEEPSTEP_SECRETS_KEY")
     (tmp_path / "secrets.key").write_text("")
     with pytest.raises(SettingsError, match=r"secrets\.key: must contain at least one key"):
-        secrets_keys(load(tmp_path), make=True)
+        secrets_keys(load_server_settings(tmp_path), make=True)

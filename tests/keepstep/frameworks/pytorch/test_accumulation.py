@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from keepstep.frameworks.pytorch.state.accumulation import Windows, reopen
+from keepstep.frameworks.pytorch.state.accumulation import AccumulationTracker, restore_window
 
 
 class Script:
@@ -20,7 +20,7 @@ class Script:
             "b": torch.optim.SGD([self.second], lr=0.1),
             "scaler": torch.amp.GradScaler("cpu", init_scale=scale),
         }
-        self.windows = Windows()
+        self.windows = AccumulationTracker()
         self.windows.begin(self.parts)
 
     def backward(self) -> None:
@@ -65,8 +65,8 @@ def test_gradients_go_back_to_their_parameters() -> None:
     script, other = Script(), Script()
     script.backward()
     saved = {"gradients": {name: {0: grads[0].clone()} for name, grads in script.finished().items()}, "unsynced": []}
-    reopen(other.parts, saved)
+    restore_window(other.parts, saved)
     assert torch.equal(other.first.grad, script.first.grad)
     saved["gradients"]["a"][0] = torch.ones(3)
     with pytest.raises(Exception, match="gradients do not fit into a: parameter 0 is missing or has another shape"):
-        reopen(other.parts, saved)
+        restore_window(other.parts, saved)

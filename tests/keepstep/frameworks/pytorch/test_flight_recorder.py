@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.frameworks.pytorch.distributed.flight_recorder import summarize
+from keepstep.frameworks.pytorch.distributed.flight_recorder import summarize_dumps
 
 ENTRY = {
     "profiling_name": "nccl:all_reduce", "process_group": ["0", "default_pg"], "pg_id": 0, "thread_id": "main", "is_p2p": False,
@@ -28,4 +28,4 @@ def test_a_rank_waits_in_its_oldest_collective(entries: list[dict[str, Any]], co
     numbered = [ENTRY | {"collective_seq_id": number, "time_created_ns": number} | one for number, one in enumerate(entries, 1)]
     dump = {"entries": numbered, "pg_status": {"0": {"last_enqueued_collective": "3", "last_completed_collective": completed}}}
     described = pending and {"name": "all_reduce", "group": "nccl group 0", "number": pending, "started": False, "elements": 10}
-    assert summarize([{}, dump], {"saver"}) == {"entered": {"nccl group 0": entered}, "pending": described}
+    assert summarize_dumps([{}, dump], {"saver"}) == {"entered": {"nccl group 0": entered}, "pending": described}

@@ -12,8 +12,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.pytorch.loaders.replay import DataPosition, idle_loaders, private_worker_seeds
+from keepstep.frameworks.plain import PlainAdapter
+from keepstep.frameworks.pytorch.loaders.replay import DataPosition, isolate_worker_seeds, suppress_loaders
 from keepstep.protocol.rank_config import read_environment
 from keepstep.run import Run
 
@@ -52,12 +52,12 @@ def masked(**options: Any) -> DataLoader[Any]:
 def read(loader: DataLoader[Any], saved: Any = None) -> dict[tuple[int, int], tuple[str, Any]]:
     """Read to the end of the third epoch. Return each batch and the state after it, by epoch and number."""
     torch.manual_seed(1)
-    position, first, found = DataPosition(Run(read_environment(), Plain())), 0, {}
+    position, first, found = DataPosition(Run(read_environment(), PlainAdapter())), 0, {}
     if saved:
         first, state, generator = saved
         position.load_state_dict(state)
         torch.set_rng_state(generator)
-    with private_worker_seeds():
+    with isolate_worker_seeds():
         for epoch in range(first, 3):
             for batch in position.batches(loader, [loader], epoch):
                 found[epoch, position.taken] = repr(batch), (epoch, deepcopy(position.state_dict()), torch.get_rng_state())
@@ -93,5 +93,5 @@ def test_the_loaders_of_other_threads_work_as_they_do_alone() -> None:
         return [len(list(DataLoader(ROWS, **PERSISTENT))), torch.rand(()).item()]
 
     alone = read()
-    with idle_loaders(), private_worker_seeds(), ThreadPoolExecutor(1) as pool:
+    with suppress_loaders(), isolate_worker_seeds(), ThreadPoolExecutor(1) as pool:
         assert pool.submit(read).result() == alone

@@ -8,7 +8,7 @@ import pytest
 
 from tests.keepstep.warm import Warm
 from tests.workers.make import order, silent
-from workers.agent.ranks.rank_reports import Window
+from workers.agent.ranks.rank_reports import StepTimeWindow
 from workers.agent.ranks.watched_rank import WatchedRank
 
 pytestmark = pytest.mark.slow
@@ -17,8 +17,8 @@ pytestmark = pytest.mark.slow
 def watched(warm: Warm, shm: Path, style: str, await_step: int = 1) -> WatchedRank:
     warm.run(shm, 1, f"never_calls.py {style}", [0])
     assert ("counting them failed" in warm.text(0)) == (style == "unusual")
-    rank = WatchedRank(silent(0, generation=warm.generation, pid=None), order(await_step=await_step), Window(), shm, [])
-    rank.read_board()
+    rank = WatchedRank(silent(0, generation=warm.generation, pid=None), order(await_step=await_step), StepTimeWindow(), shm, [])
+    rank.read_status_page()
     return rank
 
 
@@ -50,5 +50,5 @@ def test_an_evaluation_is_work_between_steps(warm: Warm, shm: Path) -> None:
 def test_counted_steps_vanish_when_the_script_calls_start(warm: Warm, shm: Path) -> None:
     rank = watched(warm, shm, "two")
     rank.board.attach()
-    rank.read_board()
+    rank.read_status_page()
     assert (rank.report.counted, rank.report.step, rank.report.new_step_at) == (False, None, None)

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.frameworks.plain import Plain
-from keepstep.protocol.notes import notes
+from keepstep.frameworks.plain import PlainAdapter
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.stages.stage import differences
+from keepstep.rank.stages.stage import describe_differences
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
@@ -25,14 +25,14 @@ def test_a_script_that_asks_for_the_step_resumes_in_every_stage(warm: Warm, shm:
     kills = {3: 3, 4: 4, 5: 5, 7: 7, 9: 9}
     straight = broken_and_uninterrupted(warm, shm, 2, 10, "train_stages.py STEPS asks", kills)
     assert "trains=['0.weight', '0.bias', '2.weight', '2.bias']" in next(rest for key, rest in straight[0].items() if "weights=" in key)
-    reasons = {reason for _, reason, _ in notes(shm, ()).values()}
+    reasons = {reason for _, reason, _ in read_notes(shm, ()).values()}
     assert reasons == {EventReason.STATE_CHANGED}
 
 
 @pytest.mark.slow
 def test_a_script_that_ignores_the_step_is_warned_at_once(warm: Warm, shm: Path) -> None:
     warm.run(shm, 1, "train_stages.py 8 forgets", [0])
-    messages = [f"{reason}: {text}" for _, reason, text in notes(shm, ()).values()]
+    messages = [f"{reason}: {text}" for _, reason, text in read_notes(shm, ()).values()]
     assert len(messages) == 2, messages
     changed, lost = sorted(messages)
     assert "model gained 0.scale; optimizer gained parameter group 1. A restart from step 5 or later will fail unless" in changed
@@ -68,7 +68,9 @@ def test_an_unregistered_optimizer_is_reported_once(shm: Path, capsys: pytest.Ca
 def test_the_step_is_known_before_restore_and_counts_from_zero_without_it(shm: Path) -> None:
     def plain_run(restore: str = "null") -> Run:
         StatusPage.create(shm / "board-0", 0, 0)
-        return Run(read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore}), Plain())
+        return Run(
+            read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore}), PlainAdapter()
+        )
 
     first, after = plain_run(), '{"step": 2, "source": "memory", "staged": null}'
     assert first.steps == 0
@@ -84,8 +86,8 @@ def test_the_step_is_known_before_restore_and_counts_from_zero_without_it(shm: P
 def test_differences_are_named_by_part() -> None:
     before = {"model": {"a": (1,), "b": (2,), "lazy": None}, "optimizer": {"parameter group 0": 2}}
     now = {"model": {"a": (3,), "c": (2,), "d": (2,), "lazy": (9,)}, "optimizer": {"parameter group 0": 2}}
-    assert differences(before, now) == ["model gained c and 1 more", "model lost b", "model resized a"]
-    assert differences(before, before) == []
+    assert describe_differences(before, now) == ["model gained c and 1 more", "model lost b", "model resized a"]
+    assert describe_differences(before, before) == []
 
 
 @pytest.mark.parametrize(
@@ -103,6 +105,6 @@ def test_a_loop_that_ignores_the_restored_step_is_reported_after_a_restart(
     again = torch_run(shm, restored)
     again.restore(model=model)
     exec(compile(script.read_text(), str(script), "exec"), {"run": again})
-    found = [text for _, reason, text in notes(shm, ()).values() if reason is EventReason.LOOP_STARTS_OVER]
+    found = [text for _, reason, text in read_notes(shm, ()).values() if reason is EventReason.LOOP_STARTS_OVER]
     assert bool(found) is warned
     assert not warned or found[0].startswith("Training resumed after step 7, but the loop at train.py:1 always runs its full number")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.patches import pytorch
-from keepstep.patches.patch import Patch
+from keepstep.patches.patch import LibraryPatch
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
 from tests.keepstep.local_runs import note_texts
 from tests.keepstep.warm import Warm
@@ -27,7 +27,7 @@ for patch in list_patches():
 
 def test_patches_that_do_not_fit_only_warn(shm: Path, tmp_path: Path) -> None:
     """Some of them fail in the launcher, which cannot leave a note."""
-    names = {patch.name for patch in vars(pytorch).values() if isinstance(patch, Patch) and patch.optional}
+    names = {patch.name for patch in vars(pytorch).values() if isinstance(patch, LibraryPatch) and patch.optional}
     names.add(pytorch.STEP_COUNTING.name)
     (site := tmp_path / "site").mkdir()
     (site / "sitecustomize.py").write_text(BREAK.format(names=names))

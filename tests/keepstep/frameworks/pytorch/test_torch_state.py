@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import torch
 
-from keepstep.frameworks.pytorch.adapter import Torch, load
+from keepstep.frameworks.pytorch.adapter import TorchAdapter, restore_torch_part
 from keepstep.protocol.rank_config import read_environment
-from keepstep.state.tree import flatten
+from keepstep.state.tree import flatten_tree
 
 SCHEDULERS = [
     lambda o: torch.optim.lr_scheduler.MultiStepLR(o, [2, 4]),
@@ -31,7 +31,7 @@ SCHEDULERS = [
 @pytest.mark.parametrize("make", SCHEDULERS)
 def test_state_of_every_common_schedule_can_be_saved(make: Any) -> None:
     model = torch.nn.Linear(2, 2)
-    flatten(make(torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)).state_dict())
+    flatten_tree(make(torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)).state_dict())
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_state_of_every_common_optimizer_can_be_saved(kind: str) -> None:
         return loss
 
     optimizer.step(closure)
-    flatten(optimizer.state_dict())
+    flatten_tree(optimizer.state_dict())
 
 
 def test_optimizer_state_wider_than_its_parameter_keeps_its_bits() -> None:
@@ -58,7 +58,7 @@ def test_optimizer_state_wider_than_its_parameter_keeps_its_bits() -> None:
     optimizer, other = made(), made()
     wide = torch.tensor([0.1, 0.2, 0.3])
     optimizer.state[optimizer.param_groups[0]["params"][0]]["momentum_buffer"] = wide
-    load(other, optimizer.state_dict())
+    restore_torch_part(other, optimizer.state_dict())
     found = other.state[other.param_groups[0]["params"][0]]["momentum_buffer"]
     assert found.dtype == torch.float32
     assert torch.equal(found, wide)
@@ -72,6 +72,6 @@ def test_restored_metrics_stay_on_their_device() -> None:
     for metric in saved:
         metric.persistent(True)
         metric.update(1.0)
-    with closing(Torch.join(read_environment())) as adapter:
+    with closing(TorchAdapter.join(read_environment())) as adapter:
         adapter.apply({"model": live.to("meta")}, *adapter.capture({"model": saved}))  # "meta" stands for a GPU
     assert (live[0].sum_value.device.type, live[1].value[0].device.type) == ("meta", "meta")

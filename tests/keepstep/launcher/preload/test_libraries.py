@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.command.program import Program
-from keepstep.launcher.preload.libraries import libraries_of
-from keepstep.launcher.preload.side_effects import recording_reads
-from keepstep.protocol.notes import notes
+from keepstep.command.program import PythonProgram
+from keepstep.launcher.preload.libraries import find_libraries
+from keepstep.launcher.preload.side_effects import record_environment_reads
+from keepstep.protocol.notes import read_notes
 from tests.keepstep.launcher.launcher_process import Launched
 
 
@@ -47,7 +47,7 @@ from tests.keepstep.launcher.launcher_process import Launched
 def test_which(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, modules: list[str]) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "model.py").write_text("import accelerate")
-    assert libraries_of(Program("python", [], "code", [code]), {"torch"}, {"HF_HOME": "given"}) == modules
+    assert find_libraries(PythonProgram("python", [], "code", [code]), {"torch"}, {"HF_HOME": "given"}) == modules
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_a_package_runs_before_its_modules(
     (tmp_path / "project").mkdir()
     for name, code in {"__init__": first, "__main__": "from . import train", "train": "import transformers"}.items():
         (tmp_path / "project" / f"{name}.py").write_text(code)
-    assert libraries_of(Program("python", [], kind, [start]), {"torch"}, {}) == modules
+    assert find_libraries(PythonProgram("python", [], kind, [start]), {"torch"}, {}) == modules
 
 
 @pytest.mark.parametrize(
@@ -75,16 +75,16 @@ def test_a_package_runs_before_its_modules(
     ],
 )
 def test_implied_libraries_come_last_and_only_after_code_that_we_have_read(code: str, modules: list[str]) -> None:
-    assert libraries_of(Program("python", [], "code", [code]), {"torch"}, {}, ["deepspeed"]) == modules
+    assert find_libraries(PythonProgram("python", [], "code", [code]), {"torch"}, {}, ["deepspeed"]) == modules
 
 
 def test_of_an_installed_module_only_the_imports_are_preloaded() -> None:
-    found = libraries_of(Program("python", [], "module", ["accelerate.commands.merge"]), {"torch"}, {})
+    found = find_libraries(PythonProgram("python", [], "module", ["accelerate.commands.merge"]), {"torch"}, {})
     assert (found[0], "accelerate.utils.merge_fsdp_weights" in found, "accelerate.commands.merge" in found) == ("accelerate", True, False)
 
 
 def test_a_copy_of_the_environment_reads_no_variable() -> None:
-    with recording_reads() as read:
+    with record_environment_reads() as read:
         exec("from os import environ as e; dict(e), {**e}, e.copy(), list(e.items()), e.get('WANTED')", {"__name__": "library"})
     assert read == {"WANTED": {"library"}}
 
@@ -121,10 +121,10 @@ def test_a_variable_that_an_installed_package_sets_takes_effect(
         ("sys.argv.append('--more'); load()", "False None", ["ColdStart"]),
         (f"{JOIN}; settings.put('PEFT_HOME'); load()", "True None", ["VariableIgnored"]),
     ]:
-        known = notes(launcher.shm, ())
+        known = read_notes(launcher.shm, ())
         code, output = launcher.run(case)
         assert (code, output.splitlines()[-1]) == (0, last_line), output
-        assert [reason for _, reason, _ in notes(launcher.shm, known).values()] == events
+        assert [reason for _, reason, _ in read_notes(launcher.shm, known).values()] == events
     assert "KeepStep" not in launcher.run("import missing")[1]  # in the traceback
 
 
@@ -174,10 +174,10 @@ def test_the_launcher_runs_the_probe_of_deepspeed_only_for_cpus(tmp_path: Path, 
         (tmp_path / package / "__init__.py").write_text(text)
     code = f"""
 import sys
-from keepstep.launcher.preload.libraries import USED_LATER, Program, preload_libraries
+from keepstep.launcher.preload.libraries import USED_LATER, PythonProgram, preload_libraries
 sys.path.insert(0, {str(tmp_path)!r})
 USED_LATER.clear()  # torch would take seconds
-assert not preload_libraries(Program("python", [], "code", [""]), ["deepspeed"], (), careful=False)
+assert not preload_libraries(PythonProgram("python", [], "code", [""]), ["deepspeed"], (), careful=False)
 """
     output = subprocess.check_output([sys.executable, "-c", code], env=os.environ | {"DS_ACCELERATOR": accelerator}, text=True)
     assert ("__compatible_ops__" in output) == probes

@@ -8,8 +8,8 @@ import sys
 PROGRAM = """
 import os
 vars(os).pop("memfd_create", None)
-from keepstep.launcher.preload.side_effects import in_fork
-print(in_fork(lambda: [1], "crashed"), in_fork(lambda: 1 / 0, "crashed"))
+from keepstep.launcher.preload.side_effects import call_in_fork
+print(call_in_fork(lambda: [1], "crashed"), call_in_fork(lambda: 1 / 0, "crashed"))
 """
 
 

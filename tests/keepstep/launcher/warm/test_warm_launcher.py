@@ -16,16 +16,16 @@ import pytest
 
 from keepstep.frameworks.registry import WARMABLE
 from keepstep.launcher.warm.warm_launcher import OUTDATED
-from keepstep.system.process_tree import os_state
+from keepstep.system.process_tree import read_process_state
 from tests.cluster.conftest import wait_for
 from tests.workers.local_ranks import end_warm_launchers, ranked
 from workers.contract.health import Usage
 from workers.contract.secrets import Secrets
-from workers.health.monitor import Warming
+from workers.health.monitor import WarmLauncherManager
 from workers.launchers import warm_inventory, warm_launchers
 from workers.launchers.warm_inventory import trim_launchers
 from workers.launchers.warm_launchers import WarmLauncher
-from workers.system.processes import group_processes
+from workers.system.processes import list_group_processes
 
 pytestmark = pytest.mark.slow
 
@@ -73,7 +73,7 @@ def run(home: Path, warm: WarmLauncher | None, script: str = "print(0)", **chang
 
 
 def is_gone(pid: int) -> bool:
-    return os_state(pid) in (None, "Z")
+    return read_process_state(pid) in (None, "Z")
 
 
 def test_a_rank_sees_the_same_as_after_a_cold_start_and_nothing_of_the_job_before(tmp_path: Path, warm: WarmLauncher) -> None:
@@ -100,8 +100,8 @@ def test_a_job_needs_no_warm_launcher_and_all_its_processes_end(tmp_path: Path, 
             process, rank, launcher = warm.process(), one.ranks.pids()[0], one.launcher.pid
             process.send_signal(fault)
             daemon = int(await one.until(lambda: one.log(0)))
-            await one.until(lambda: os_state(process.pid) in (None, "Z", "T"))
-            assert set(group_processes(one.context.spec.key)) & {rank, launcher, process.pid} == {rank, launcher}
+            await one.until(lambda: read_process_state(process.pid) in (None, "Z", "T"))
+            assert set(list_group_processes(one.context.spec.key)) & {rank, launcher, process.pid} == {rank, launcher}
             os.kill(launcher, signal.SIGKILL)
             assert (await one.all_ended())[0].launcher_lost
             assert is_gone(daemon)
@@ -188,14 +188,14 @@ def test_torch_has_the_jobs_threads_folders_and_seeds(tmp_path: Path, warm: Warm
 def test_a_monitor_warms_each_framework_for_a_gpu_job(tmp_path: Path, warm: WarmLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.health.monitor.SHM", tmp_path)
     name, idle = warm.home.name, Usage(cpu_percent=1, memory_percent=10)
-    monitor = Warming(warm.home.parent, [name])
+    monitor = WarmLauncherManager(warm.home.parent, [name])
     (shown,) = wait_for("it is ready", lambda: monitor.tend(idle) or [one for one in monitor.latest if one.ready], 200)
     assert shown.memory_mb > 50
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
     (first, events), (second, _) = (run(tmp_path, warm, DRAWS[name], framework=name, cpus_per_node=8) for _ in range(2))
     assert events == ""
     assert not set(first) & set(second)
-    Warming(warm.home.parent, []).tend(idle)
+    WarmLauncherManager(warm.home.parent, []).tend(idle)
     wait_for("it ends when it is turned off", lambda: warm.process() is None)
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.rank_config import BadEnvironment, background_bytes
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.formats.slots import list_snapshots
 from tests.keepstep.local_runs import note_texts
 from tests.keepstep.warm import Warm
 
@@ -74,7 +74,7 @@ def test_any_other_change_costs_that_snapshot_and_makes_copies_block(warm: Warm,
     rank = train(warm, shm, arguments, KEEPSTEP_EVERY_STEPS="4" if "one_element" in arguments else "")
     assert (rank["kept="], rank["threads="]) == ("1 2 3 5 6", "1 2 3 4")
     assert warning(shm).count(f"changed {name} after run.step of step 4") == 1
-    assert [one.step for one in holdings(shm, [0], verify=True) if one.pinned] == ([5] if "one_element" in arguments else [])
+    assert [one.step for one in list_snapshots(shm, [0], verify=True) if one.pinned] == ([5] if "one_element" in arguments else [])
 
 
 def test_probation_finds_a_regular_change_that_comes_after_the_copy(warm: Warm, shm: Path) -> None:
@@ -93,7 +93,7 @@ def test_an_update_that_runs_no_hook_makes_copies_block(warm: Warm, shm: Path, h
 @pytest.mark.parametrize(("end", "code"), [("fail", 1), ("exit", 0)])
 def test_the_end_of_the_script_lets_the_copy_finish(warm: Warm, shm: Path, end: str, code: int) -> None:
     train(warm, shm, f"plain {end} 4", code=code)
-    assert max((one.step, one.pinned) for one in holdings(shm, [0], verify=True) if one.valid) == (4, code == 0)
+    assert max((one.step, one.pinned) for one in list_snapshots(shm, [0], verify=True) if one.valid) == (4, code == 0)
 
 
 def test_the_snapshot_of_a_stop_blocks(warm: Warm, shm: Path) -> None:

@@ -18,9 +18,9 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
-from keepstep.rank.snapshotting.snapshots import Snapshots
+from keepstep.rank.snapshotting.snapshots import StageSnapshotter
 from keepstep.run import Run
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.formats.slots import list_snapshots
 from tests.keepstep.frameworks.torch_runs import torch_run
 
 BATCH = torch.ones(2, 8)
@@ -124,7 +124,7 @@ def test_a_tensor_that_moves_is_read_at_its_new_place_and_its_old_memory_is_free
             entry["wide"] = entry["wide"].as_strided((8, 16), (1, 8))
         run.step()
         assert snapshots.background.flight
-        snapshots.land()
+        snapshots.wait_for_copy()
         assert (snapshots.newest_step, snapshots.background.problem) == (step, None)
 
 
@@ -142,7 +142,7 @@ def test_a_signal_handler_may_read_weights_while_the_update_waits_for_the_copy(r
     finally:
         sys.setprofile(None)
         signal.signal(signal.SIGUSR2, before)
-    run._session.snapshots.land()
+    run._session.snapshots.wait_for_copy()
     assert (len(read), run._session.snapshots.newest_step) == (1, 1)
 
 
@@ -161,12 +161,12 @@ def test_a_mode_that_inspects_tensors_gets_none_that_reaches_into_other_memory(r
     assert max(sizes) <= model.weight.numel()
 
 
-def take_first_snapshot(run: Run) -> Snapshots:
+def take_first_snapshot(run: Run) -> StageSnapshotter:
     model = Scaled(8, 8)
     run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
     run.step()
     assert run._session.snapshots.background.flight
-    run._session.snapshots.land()
+    run._session.snapshots.wait_for_copy()
     return run._session.snapshots
 
 
@@ -180,7 +180,7 @@ def test_a_fork_does_not_leave_its_snapshots_to_the_thread_of_its_parent(run: Ru
         finally:
             os._exit(0)
     os.waitpid(child, 0)
-    assert max(one.step for one in holdings(shm, [0], verify=True) if one.valid) == 2
+    assert max(one.step for one in list_snapshots(shm, [0], verify=True) if one.valid) == 2
 
 
 def test_a_flight_ends_whatever_it_raises(run: Run) -> None:
@@ -190,5 +190,5 @@ def test_a_flight_ends_whatever_it_raises(run: Run) -> None:
     assert (owned := background.steady(parts, writer.shape_changes))
     assert (draft := writer.draft(2, parts["model"].state_dict(), {}, pin=False))
     assert background.start(draft, owned, commit=sys.exit)
-    background.land()
+    background.wait_for_copy()
     assert "SystemExit" in str(background.problem)

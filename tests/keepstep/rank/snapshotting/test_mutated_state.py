@@ -14,11 +14,11 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Replicate
 
-from keepstep.frameworks.pytorch.state.sharded import node_of
-from keepstep.integrations.trainers.attribute_tracking import Attributes
-from keepstep.state.elastic import same
+from keepstep.frameworks.pytorch.state.sharded import tensor_to_node
+from keepstep.integrations.trainers.attribute_tracking import AttributeTracker
+from keepstep.state.elastic import trees_equal
 from keepstep.verification.sampling import LateSample
-from keepstep.verification.sketch import Kind
+from keepstep.verification.sketch import ReadingKind
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.restored import read_snapshot
 
@@ -87,14 +87,14 @@ def mutations_of_shards(layer: Any, optimizer: Any) -> Mutations:
 def as_saved(tree: Any) -> Any:
     if isinstance(tree, dict):
         return {key: as_saved(value) for key, value in tree.items()}
-    return node_of(tree.detach().contiguous()) if isinstance(tree, torch.Tensor) else tree
+    return tensor_to_node(tree.detach().contiguous()) if isinstance(tree, torch.Tensor) else tree
 
 
 def assert_saved(shm: Path, step: int, model: Any, optimizer: Any, mutation: str) -> None:
     found = read_snapshot(shm, 0, [0], step)
     weights = found.shared["model"] | found.own["parts"]["model"]
-    assert same(sorted(weights.items()), sorted(as_saved(model.state_dict()).items())), mutation
-    assert same(found.shared["optimizer"], as_saved(optimizer.state_dict())), mutation
+    assert trees_equal(sorted(weights.items()), sorted(as_saved(model.state_dict()).items())), mutation
+    assert trees_equal(found.shared["optimizer"], as_saved(optimizer.state_dict())), mutation
 
 
 @pytest.mark.slow
@@ -123,7 +123,7 @@ def test_each_snapshot_equals_a_fresh_state_dict(shm: Path, monkeypatch: pytest.
                     mutate()
                 run.step()
                 assert (snapshots.background.flight is None) == (how == "blocking"), name
-                snapshots.land()
+                snapshots.wait_for_copy()
                 assert_saved(shm, run.steps, model, optimizer, name)
     finally:
         snapshots.background.close()
@@ -141,7 +141,7 @@ def test_each_snapshot_equals_a_fresh_state_dict(shm: Path, monkeypatch: pytest.
 )
 def test_the_first_change_of_a_constant_layer_is_saved(key: str, mutate: Callable[[Any], None]) -> None:
     layer = nn.Dropout()
-    attributes = Attributes({"layer": layer}, {"layer": layer}, print)
+    attributes = AttributeTracker({"layer": layer}, {"layer": layer}, print)
     assert attributes.state_dict() == {}
     mutate(layer)
     assert list(attributes.state_dict()["layer"]) == [key]
@@ -149,6 +149,6 @@ def test_the_first_change_of_a_constant_layer_is_saved(key: str, mutate: Callabl
 
 def test_a_sample_does_not_depend_on_the_layout_in_memory() -> None:
     dense = matrix()[1:]
-    samples = [LateSample([("weight", Kind.WEIGHT, one)]) for one in (dense, dense.t().contiguous().t())]
+    samples = [LateSample([("weight", ReadingKind.WEIGHT, one)]) for one in (dense, dense.t().contiguous().t())]
     dense.zero_()
     assert samples[0].packed == samples[1].packed

@@ -15,9 +15,9 @@ from keepstep.protocol.verification import SketchFile, SketchHeader, write_sketc
 from keepstep.rank.snapshotting.replica_digests import digest_arrays
 from keepstep.snapshot.transfer import fingerprint
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.verification.sketch import Kind, Reading, pack_sample
+from keepstep.verification.sketch import ReadingKind, SampleReading, pack_sample
 from workers.checkpoint.pinned_snapshots import UnusableSnapshot
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.replication.replica_samples import ReplicaSamples
 
 
@@ -32,9 +32,9 @@ def test_one_bit_changes_the_digest_of_its_array() -> None:
 
 
 def test_all_processes_get_the_same_fingerprints() -> None:
-    first = fingerprint.fingerprints({0: torch.ones(4)})
+    first = fingerprint.fingerprint_tensors({0: torch.ones(4)})
     fingerprint._keys.cache_clear()
-    assert fingerprint.fingerprints({0: torch.ones(4)}) == first
+    assert fingerprint.fingerprint_tensors({0: torch.ones(4)}) == first
 
 
 def test_the_files_stay_few_and_may_hold_anything(tmp_path: Path) -> None:
@@ -50,7 +50,7 @@ def test_without_digests_the_commit_compares_the_blocks_of_the_nodes(tmp_path: P
         SnapshotWriter(tmp_path, RankPosition(rank, 2, 0, 1, 0), 0).write(5, {"weight": np.full(4, rank)}, {}, pin=True)
         shares.append(write_share(tmp_path, storage, 5, 1, 0, rank, 2, [rank]))
     with pytest.raises(UnusableSnapshot, match="replicas differ"):
-        commit(storage, "job", 1, 0, 5, 2, shares, 0.0, 0.0)
+        commit_checkpoint(storage, "job", 1, 0, 5, 2, shares, 0.0, 0.0)
 
 
 @pytest.mark.parametrize("forged", [b"", b"[1]", b'[["weight", 0, 0, 0, "x"]]', b"[" * 9999], ids=range(4))
@@ -58,7 +58,7 @@ def test_only_samples_of_shared_arrays_count(tmp_path: Path, forged: bytes) -> N
     for rank, weight in enumerate([1, 1, 2, 3]):
         shared, own = {"weight": np.full(4, weight)}, {"buffer": np.full(4, rank)}
         SnapshotWriter(tmp_path, RankPosition(rank, 4, rank, 4, 0), 0).write(5, shared, own, pin=False)
-        sample = pack_sample({path: Reading(Kind.WEIGHT, values) for path, values in (shared | own).items()})
+        sample = pack_sample({path: SampleReading(ReadingKind.WEIGHT, values) for path, values in (shared | own).items()})
         write_sketch(tmp_path, rank, 0, SketchFile(SketchHeader(5, 6, 0, 4, 1.0, None), forged if rank == 3 else sample * 2))
     assert [(digest.step, ranks) for digest, ranks in ReplicaSamples(tmp_path, range(4)).digests] == [(5, (0, 1)), (5, (2,))]
 

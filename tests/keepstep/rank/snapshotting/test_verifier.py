@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from keepstep.protocol.verification import read_sketches
-from keepstep.snapshot.formats.slots import headers, pin, unpin
+from keepstep.snapshot.formats.slots import iter_headers, pin_snapshots, unpin_snapshots
 from keepstep.verification.selection import select_from_state
 from tests.keepstep.local_runs import assert_verified, note_texts, plain_run, read_verifications
 
@@ -61,19 +61,19 @@ def test_a_stop_waits_for_the_last_repeated_step(shm: Path) -> None:
 @pytest.mark.parametrize("is_released", [True, False])
 def test_a_stop_waits_for_the_held_slot_or_warns(shm: Path, monkeypatch: pytest.MonkeyPatch, is_released: bool) -> None:
     train(shm, 0, 9)
-    pin(shm, [0], 9)
+    pin_snapshots(shm, [0], 9)
     run = plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": 9, "source": "memory"}), KEEPSTEP_VERIFIES="False")
     run.restore(state={"weights": np.ones((40, 40))})
     run._session.snapshots.writer.limit = 2
     for _ in range(3):
         run.step()
     if is_released:
-        threading.Timer(0.1, unpin, (shm, [0], 9)).start()
+        threading.Timer(0.1, unpin_snapshots, (shm, [0], 9)).start()
     else:
         monkeypatch.setattr("keepstep.snapshot.writing.writer.HELD_WAIT_S", 0.0)
     run._session.stop.requested = run._session.stop.seen = True
     run._session.finish()
-    assert max(header.step for *_, header in headers(shm, [0])) == (12 if is_released else 10)
+    assert max(header.step for *_, header in iter_headers(shm, [0])) == (12 if is_released else 10)
     assert ("Step 12 is not saved" in note_texts(shm, "SnapshotsDegraded")) != is_released
 
 
@@ -86,18 +86,18 @@ def test_the_final_state_gets_a_slot_whatever_is_pinned(
 ) -> None:
     train(shm, 0, 9)
     for step in pinned:
-        pin(shm, [0], step)
+        pin_snapshots(shm, [0], step)
     run = plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": 9, "source": "memory"}), KEEPSTEP_VERIFIES="False")
     run.restore(state={"weights": np.ones((40, 40))})
     run._session.snapshots.writer.limit = slots
     for _ in range(3):
         run.step()
     if released:
-        threading.Timer(0.1, unpin, (shm, [0], released)).start()
+        threading.Timer(0.1, unpin_snapshots, (shm, [0], released)).start()
     else:
         monkeypatch.setattr("keepstep.snapshot.writing.writer.HELD_WAIT_S", 0.0)
     run._session.finish()
-    assert sorted(header.step for *_, header in headers(shm, [0]) if header.complete) == expected
+    assert sorted(header.step for *_, header in iter_headers(shm, [0]) if header.complete) == expected
     assert "is not saved" not in note_texts(shm, "SnapshotsDegraded")
 
 

@@ -15,10 +15,10 @@ import pytest
 import torch
 
 from keepstep.common.script_loops import read_surroundings
-from keepstep.common.user_code import Call
-from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.pytorch.adapter import Torch
-from keepstep.protocol.notes import notes
+from keepstep.common.user_code import UserFrame
+from keepstep.frameworks.plain import PlainAdapter
+from keepstep.frameworks.pytorch.adapter import TorchAdapter
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
@@ -27,8 +27,8 @@ from keepstep.state.tree import StateError
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.local_runs import note_texts, store_checkpoint
 from tests.keepstep.warm import Warm
-from workers.checkpoint.catalog import stage
-from workers.metrics.history import History
+from workers.checkpoint.catalog import stage_checkpoint
+from workers.metrics.history import SegmentStore
 from workers.metrics.recorder import MetricRecorder
 
 # -- recognizing a stage
@@ -93,7 +93,7 @@ def test_both_ways_to_resume_are_one_place_and_loops_over_steps_make_no_stages(t
     source = "for i, (a, b) in folds:\n for s in range(run.steps, 9):\n  if c:\n   fit(c)\n  else:\n   fit()"
     (script := tmp_path / "train.py").write_text(source)
     for line in (4, 6):
-        assert read_surroundings(Call(str(script), line, {}, {}))[1:] == (3, [(1, ["i", "a", "b"], set())])
+        assert read_surroundings(UserFrame(str(script), line, {}, {}))[1:] == (3, [(1, ["i", "a", "b"], set())])
 
 
 # -- in this process
@@ -110,7 +110,7 @@ def start(shm: Path, after: int = 0, every: int = 1, restarts: bool = True, with
         StatusPage.create(shm / "board-0", 0, 0)
     restore = json.dumps({"step": after, "source": "memory"} if after else None)
     environment = read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": str(every), "KEEPSTEP_RESTORE": restore})
-    return Run(environment, Torch(environment.place, launched=False) if with_torch else Plain())
+    return Run(environment, TorchAdapter(environment.place, launched=False) if with_torch else PlainAdapter())
 
 
 def add_up(run: Run, amounts: list[int], length: int = 3) -> list[int]:
@@ -205,7 +205,7 @@ def test_processes_continue_the_steps_and_the_metrics_of_the_job(shm: Path, tmp_
         add_up(run, [amount])
         run._session.finish()
     MetricRecorder(shm, str(tmp_path), 1, str).flush()
-    curves = {name: series[:, 0].tolist() for name, series in History(str(tmp_path)).overview((), 1, 9, 9).items()}
+    curves = {name: series[:, 0].tolist() for name, series in SegmentStore(str(tmp_path)).overview((), 1, 9, 9).items()}
     assert curves == {"sum1": [1, 2, 3], "sum10": [4, 5, 6], "stage": [4, 5, 6]}
     assert StatusPage.open(shm / "board-0").read().times.steps == 4
 
@@ -273,7 +273,7 @@ def seeds(warm: Warm, shm: Path, tmp_path: Path) -> Seeds:
 )
 def test_kills_in_each_stage_and_between_them(seeds: Seeds, args: str, kills: list[int]) -> None:
     seeds.assert_exact(args, kills)
-    assert {kind for _, kind, _ in notes(seeds.shm, ()).values()} == {"StageStarted"}
+    assert {kind for _, kind, _ in read_notes(seeds.shm, ()).values()} == {"StageStarted"}
 
 
 @pytest.mark.slow
@@ -292,7 +292,7 @@ def test_a_checkpoint_has_the_finished_stages_too(seeds: Seeds, ranks: int, tmp_
     url = store_checkpoint(seeds.shm, tmp_path_factory.mktemp("storage"), 10, 2)
     for file in (*seeds.shm.glob("snap-*"), *seeds.out.iterdir()):
         file.unlink()
-    assert stage(url, seeds.shm, "staged", list(range(ranks)), ranks) is None
+    assert stage_checkpoint(url, seeds.shm, "staged", list(range(ranks)), ranks) is None
     lines = seeds.run("1,2,3 unstage", {"step": 10, "source": "storage", "staged": "staged"}, ranks)
     assert not [*seeds.shm.glob("held-*")]
     assert list(step_lines(lines)) == list(step_lines(straight))[10:]

@@ -16,20 +16,20 @@ from safetensors.numpy import load_file
 
 import keepstep
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.checkpoints.contents import Contents, Extent
+from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
 from keepstep.snapshot.formats.blocks import BLOCK
 from keepstep.snapshot.formats.checkpoint_format import FileEntry
 from keepstep.snapshot.formats.file_index import parse_index
-from keepstep.snapshot.formats.slots import Part, holdings
+from keepstep.snapshot.formats.slots import SectionKind, list_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import flip_in_slot, staged, store_checkpoint
 from tests.keepstep.warm import Warm
 from workers.checkpoint import pinned_snapshots, writer
-from workers.checkpoint.archive import archive
-from workers.checkpoint.catalog import catalog, contents_of, inspect, read_manifest, verify
+from workers.checkpoint.archive import stream_archive
+from workers.checkpoint.catalog import inspect_checkpoint, list_checkpoints, open_contents, read_manifest, verify_checkpoint
 from workers.checkpoint.damage import corrupt_byte
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.storage.folders import open_folder
 
 WEIGHTS = np.arange(4 * BLOCK // 8, dtype=np.float64)
@@ -44,24 +44,24 @@ def snapshot(shm: Path, ranks: int = 1) -> None:
         SnapshotWriter(shm, RankPosition(rank, ranks, rank, ranks, 0), 0).write(1, {"model": {"w": WEIGHTS, "tied": WEIGHTS}}, own, True)
 
 
-def opened(url: str) -> Contents:
-    return contents_of(open_folder(url), read_manifest(open_folder(url))[0])
+def opened(url: str) -> CheckpointContents:
+    return open_contents(open_folder(url), read_manifest(open_folder(url))[0])
 
 
 def test_damage_spoils_only_the_ranges_that_touch_its_block(shm: Path, tmp_path: Path) -> None:
     snapshot(shm)
     url = store_checkpoint(shm, tmp_path, 1, 1)
-    (at,) = opened(url).extents(0, Part.OWN).values()
+    (at,) = opened(url).extents(0, SectionKind.OWN).values()
     with open(f"{url}/{at.file}", "r+b") as file:
         file.seek(2 * BLOCK + 7)
         file.write(b"?")
     contents = opened(url)
-    assert [spec.path for spec in contents.specs(0, Part.OWN)] == ["own/parts/data/seen"]
+    assert [spec.path for spec in contents.specs(0, SectionKind.OWN)] == ["own/parts/data/seen"]
     for start, end in ((at.start, 2 * BLOCK), (BLOCK - 3, BLOCK + 5), (3 * BLOCK, at.start + at.size), (at.start, at.start)):
-        assert bytes(contents.read(Extent(at.file, start, end - start))) == WEIGHTS.tobytes()[start - at.start : end - at.start]
+        assert bytes(contents.read(FileExtent(at.file, start, end - start))) == WEIGHTS.tobytes()[start - at.start : end - at.start]
     for start in (2 * BLOCK - 1, 3 * BLOCK - 1):
         with pytest.raises(StateError, match=r"rank-0\.safetensors does not match its checksum"):
-            contents.read(Extent(at.file, start, 2))
+            contents.read(FileExtent(at.file, start, 2))
 
 
 def test_tied_arrays_are_stored_once(shm: Path, tmp_path: Path) -> None:
@@ -72,17 +72,19 @@ def test_tied_arrays_are_stored_once(shm: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("parallel", [False, True])
-@pytest.mark.parametrize(("part", "at"), [(Part.OWN, 20), (Part.OWN, 3 * BLOCK), (Part.OWN, -2), (Part.SHARED, 4 * BLOCK + 5)])
+@pytest.mark.parametrize(
+    ("part", "at"), [(SectionKind.OWN, 20), (SectionKind.OWN, 3 * BLOCK), (SectionKind.OWN, -2), (SectionKind.SHARED, 4 * BLOCK + 5)]
+)
 def test_a_flipped_bit_in_a_slot_fails_the_write(
-    shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: Part, at: int, parallel: bool
+    shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: SectionKind, at: int, parallel: bool
 ) -> None:
     monkeypatch.setattr(writer, "PIECE_BYTES", 0 if parallel else 1 << 30)
     snapshot(shm, 2)
     flip_in_slot(shm, 0, 1, part, at)
     with pytest.raises(pinned_snapshots.UnusableSnapshot, match="the snapshot of rank 0 at step 1 does not match its checksum"):
         store_checkpoint(shm, tmp_path, 1, 2)
-    assert [held.rank for held in holdings(shm, [0, 1], verify=False)] == [1]
-    assert not [ref for ref in catalog(str(tmp_path)) if ref.manifest]
+    assert [held.rank for held in list_snapshots(shm, [0, 1], verify=False)] == [1]
+    assert not [ref for ref in list_checkpoints(str(tmp_path)) if ref.manifest]
     assert not list(tmp_path.rglob("*.part"))
 
 
@@ -95,8 +97,8 @@ def test_only_the_first_nodes_write_shared_arrays(shm: Path, tmp_path: Path, mon
     assert [len(share.files) for share in shares] == [2, 2, 1]
     for wrong, words in (({"node_count": 4}, "as node 2 of 4"), ({"shared_xxh3": "0"}, "nodes 0 and 2 differ")):
         with pytest.raises(StateError, match=words):
-            commit(str(tmp_path), "job", 1, 0, 1, 3, [*shares[:2], replace(shares[2], **wrong)], 0.0, 1.0)
-    np.testing.assert_equal(keepstep.load(commit(str(tmp_path), "job", 1, 0, 1, 3, shares, 0.0, 1.0).url).read(), model)
+            commit_checkpoint(str(tmp_path), "job", 1, 0, 1, 3, [*shares[:2], replace(shares[2], **wrong)], 0.0, 1.0)
+    np.testing.assert_equal(keepstep.load(commit_checkpoint(str(tmp_path), "job", 1, 0, 1, 3, shares, 0.0, 1.0).url).read(), model)
 
 
 def test_nodes_whose_shared_state_differs_commit_nothing(shm: Path, tmp_path: Path) -> None:
@@ -104,7 +106,7 @@ def test_nodes_whose_shared_state_differs_commit_nothing(shm: Path, tmp_path: Pa
         SnapshotWriter(shm, RankPosition(rank, 2, 0, 1, 0), 0).write(1, {"lr": rank}, {}, pin=True)
     shares = [write_share(shm, str(tmp_path), 1, 1, 0, node, 2, [node]) for node in range(2)]
     with pytest.raises(StateError, match="nodes 0 and 1 differ in a part that must be equal"):
-        commit(str(tmp_path), "job", 1, 0, 1, 2, shares, 0.0, 1.0)
+        commit_checkpoint(str(tmp_path), "job", 1, 0, 1, 2, shares, 0.0, 1.0)
 
 
 def packed(**changes: Any) -> bytes:
@@ -129,13 +131,13 @@ def test_a_forged_index_is_refused(text: bytes) -> None:
 
 
 def test_format_1_is_verified_downloaded_and_loaded(tmp_path: Path) -> None:
-    (tar := tmp_path / "old.tar").write_bytes(b"".join(archive(str(OLD))[1]))
-    assert (verify(str(tar)), inspect(str(tar), 2)) == (None, 3)
+    (tar := tmp_path / "old.tar").write_bytes(b"".join(stream_archive(str(OLD))[1]))
+    assert (verify_checkpoint(str(tar)), inspect_checkpoint(str(tar), 2)) == (None, 3)
     rows = [load_file(OLD / f"rank-{rank}.safetensors")["own/parts/model/0.weight/pieces/0/1"] for rank in range(3)]
     np.testing.assert_equal(load_file(keepstep.load(tar).export(tmp_path))["0.weight"], np.concatenate(rows))
     damaged = str(shutil.copytree(OLD, tmp_path / OLD.name))
     corrupt_byte(damaged)
-    assert "does not match its checksum" in str(verify(damaged))
+    assert "does not match its checksum" in str(verify_checkpoint(damaged))
     with pytest.raises(StateError, match="does not match its checksum"):
         keepstep.load(damaged).read()
 

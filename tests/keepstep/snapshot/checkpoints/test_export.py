@@ -19,11 +19,11 @@ import keepstep
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.checkpoints.export import VALUES
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.state.shards import ARRAY, SCATTERED, sharded
+from keepstep.state.shards import ARRAY, SCATTERED, make_sharded_node
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
-from workers.checkpoint.archive import archive
+from workers.checkpoint.archive import stream_archive
 from workers.checkpoint.damage import corrupt_byte
 
 pytestmark = pytest.mark.filterwarnings("error:.*differ between the ranks", "ignore:torch.distributed is disabled")
@@ -106,7 +106,7 @@ def test_what_ranks_hold_in_different_ways_is_joined(shm: Path, tmp_path: Path) 
     whole = np.arange(12.0).reshape(3, 4)
     models = [
         {
-            "columns": {ARRAY: "jax", "data": sharded((3, 4), [], (0, 2 * rank), whole[:, 2 * rank : 2 * rank + 2].copy())},
+            "columns": {ARRAY: "jax", "data": make_sharded_node((3, 4), [], (0, 2 * rank), whole[:, 2 * rank : 2 * rank + 2].copy())},
             "zero": {SCATTERED: {rank: np.int8(rank)}},
             f"layer{rank}": np.zeros((0, 2)),
             "own": np.full(2, rank),
@@ -130,8 +130,8 @@ def test_what_ranks_hold_in_different_ways_is_joined(shm: Path, tmp_path: Path) 
 @pytest.mark.parametrize(
     ("model", "words"),
     [
-        ({"a": np.ones(2), "w": sharded((4,), ["S(0)"], (0,), np.ones(2))}, "2 of 4 elements are missing"),
-        ({"w": sharded((4,), ["_S(0, 2)"], None, np.ones(4))}, "cannot join the shards of w"),
+        ({"a": np.ones(2), "w": make_sharded_node((4,), ["S(0)"], (0,), np.ones(2))}, "2 of 4 elements are missing"),
+        ({"w": make_sharded_node((4,), ["_S(0, 2)"], None, np.ones(4))}, "cannot join the shards of w"),
         ({"w": np.ones(2, np.complex128)}, "because it has the type <c16"),
         ({"a.b": np.ones(2), "a": {"b": np.ones(2)}}, "the same dotted name"),
         ({"lr": 0.1}, "has no arrays"),
@@ -158,7 +158,7 @@ def test_an_export_that_from_pretrained_would_ignore_has_a_warning(shm: Path, tm
 
 def test_damage_is_never_read(shm: Path, tmp_path: Path) -> None:
     folder = saved(shm, tmp_path, {"w": torch.ones(9000)})
-    data = b"".join(archive(folder)[1])
+    data = b"".join(stream_archive(folder)[1])
     (tar := tmp_path / "a.tar").write_bytes(data)
     assert keepstep.load(tar).read()["w"].sum() == 9000
     tar.write_bytes(data[:20_000])
@@ -176,7 +176,7 @@ def test_damage_is_never_read(shm: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize("format", ["safetensors", "dcp"])
 def test_memory_depends_on_the_largest_tensor(shm: Path, tmp_path: Path, format: str) -> None:
     half, largest = torch.ones(256, 1024), 2 << 20
-    models = [{f"w{i}": sharded((512, 1024), ["S(0)"], (256 * rank, 0), half) for i in range(16)} for rank in range(2)]
+    models = [{f"w{i}": make_sharded_node((512, 1024), ["S(0)"], (256 * rank, 0), half) for i in range(16)} for rank in range(2)]
     checkpoint = keepstep.load(saved(shm, tmp_path, *models))
     checkpoint.export(tmp_path / "imports", format=format)
     tracemalloc.start()  # it sees the memory of NumPy, which holds each tensor that we read

@@ -17,34 +17,45 @@ import pytest
 import keepstep
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.formats.checkpoint_format import FOLDER, FROZEN, NodeShare
-from keepstep.snapshot.formats.slots import Part, unpin
+from keepstep.snapshot.formats.slots import SectionKind, unpin_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url as s3_url
-from workers.checkpoint.archive import archive
-from workers.checkpoint.catalog import contents_of, discard, files_of, inspect, pin, read_manifest, remove, stage, sweep, verify
+from workers.checkpoint.archive import stream_archive
+from workers.checkpoint.catalog import (
+    discard_failed_write,
+    inspect_checkpoint,
+    list_array_files,
+    open_contents,
+    pin_checkpoint,
+    read_manifest,
+    remove_checkpoint,
+    remove_uncommitted,
+    stage_checkpoint,
+    verify_checkpoint,
+)
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.external_checkpoints import open_checkpoint
 from workers.checkpoint.frozen_files import SLICES, remove_unneeded
-from workers.checkpoint.restore_check import try_share
-from workers.checkpoint.writer import MIN_FROZEN_BYTES, commit, write_share
+from workers.checkpoint.restore_check import try_restoring_share
+from workers.checkpoint.writer import MIN_FROZEN_BYTES, commit_checkpoint, write_share
 from workers.contract.agent_messages import CheckpointProblem
 from workers.contract.messages import CheckpointRecord
 from workers.storage.folders import open_folder
-from workers.storage.owner import FolderOwner, claim
+from workers.storage.owner import FolderOwner, claim_ownership
 
 CHANGES = 80_000  # bytes for each rank
 
 
 def read_back(url: str) -> CheckpointProblem | None:
-    return verify(url, files_of(url))
+    return verify_checkpoint(url, list_array_files(url))
 
 
 class Job:
     """Nodes of one rank. Each rank has frozen weights in its own state, or else all share them."""
 
-    def __init__(self, shm: Path, url: str, nodes: int = 1, part: Part = Part.SHARED, size: int = MIN_FROZEN_BYTES) -> None:
+    def __init__(self, shm: Path, url: str, nodes: int = 1, part: SectionKind = SectionKind.SHARED, size: int = MIN_FROZEN_BYTES) -> None:
         self.shm, self.url, self.nodes, self.part, self.step = shm, url, nodes, part, 0
         self.frozen = open_folder(url).child(FOLDER).child(FROZEN)
         self.weights = [np.random.default_rng(i).random(size // 8) for i in range(nodes)]
@@ -53,7 +64,7 @@ class Job:
     def restart(self, attempt: int) -> None:
         """Start an attempt with empty memory, and take its first step."""
         self.attempt, self.writers = attempt, []
-        claim(self.url, FolderOwner("job", attempt, 0))
+        claim_ownership(self.url, FolderOwner("job", attempt, 0))
         for rank in range(self.nodes):
             shutil.rmtree(self.shm / str(rank), ignore_errors=True)
             (self.shm / str(rank)).mkdir()
@@ -61,15 +72,15 @@ class Job:
         self.train()
 
     def model(self, rank: int) -> dict[str, Any]:
-        base = {f"base{i}": each for i, each in enumerate(self.weights if self.part is Part.SHARED else [self.weights[rank]])}
+        base = {f"base{i}": each for i, each in enumerate(self.weights if self.part is SectionKind.SHARED else [self.weights[rank]])}
         return base | {"tied": base["base0"], "adapter": np.full(CHANGES // 8, float(self.step))}
 
     def train(self) -> None:
         self.step += 1
         for rank, writer in enumerate(self.writers):
-            unpin(self.shm / str(rank), [rank], self.step - 1)
+            unpin_snapshots(self.shm / str(rank), [rank], self.step - 1)
             state = {"model": self.model(rank)}
-            shared, own = (state, {}) if self.part is Part.SHARED else ({}, state)
+            shared, own = (state, {}) if self.part is SectionKind.SHARED else ({}, state)
             assert writer.write(self.step, shared, {"parts": own, "elastic": True}, pin=True)
 
     def write(self) -> list[NodeShare]:
@@ -77,7 +88,7 @@ class Job:
         return [write_share(self.shm / str(n), self.url, self.step, self.attempt, 0, n, self.nodes, [n]) for n in range(self.nodes)]
 
     def commit(self, shares: list[NodeShare]) -> CheckpointRecord:
-        return commit(self.url, "job", self.attempt, 0, self.step, self.nodes, shares, 1.0, 2.0)
+        return commit_checkpoint(self.url, "job", self.attempt, 0, self.step, self.nodes, shares, 1.0, 2.0)
 
     def save(self) -> CheckpointRecord:
         record = self.commit(self.write())
@@ -91,7 +102,7 @@ class Job:
     def check(self, url: str) -> None:
         """Assert that a restart would read the newest state from ``url``."""
         folder = open_checkpoint(url)
-        contents = contents_of(folder, read_manifest(folder)[0])
+        contents = open_contents(folder, read_manifest(folder)[0])
         for rank in range(self.nodes):
             found = {path.rpartition("/")[2]: contents.read(at) for path, at in contents.extents(rank, self.part).items()}
             assert {name: bytes(data) for name, data in found.items()} == {name: a.tobytes() for name, a in self.model(rank).items()}
@@ -112,23 +123,23 @@ def traffic(do: Callable[[], object]) -> tuple[int, int]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", Part)
-def test_later_checkpoints_write_only_what_changes(shm: Path, tmp_path: Path, part: Part) -> None:
+@pytest.mark.parametrize("part", SectionKind)
+def test_later_checkpoints_write_only_what_changes(shm: Path, tmp_path: Path, part: SectionKind) -> None:
     job = Job(shm, str(tmp_path), 2, part)
     first, stored = job.save(), job.stored()
     assert len(stored) == 2
     assert first.bytes > first.frozen_bytes > 2 * MIN_FROZEN_BYTES
     read, written = traffic(job.save)
     assert read < first.bytes / 4
-    assert CHANGES < written < 1.5 * CHANGES * (2 if part is Part.OWN else 1)
+    assert CHANGES < written < 1.5 * CHANGES * (2 if part is SectionKind.OWN else 1)
     job.restart(2)
     job.check(url := job.save().url)
     assert job.stored() == stored
-    assert try_share(url, shm / "1", job.step, [1], 2, threading.Event())
+    assert try_restoring_share(url, shm / "1", job.step, [1], 2, threading.Event())
 
 
 def test_ranks_with_equal_frozen_arrays_share_a_file(shm: Path, tmp_path: Path) -> None:
-    job = Job(shm, str(tmp_path), 2, Part.OWN)
+    job = Job(shm, str(tmp_path), 2, SectionKind.OWN)
     job.weights[1][:] = job.weights[0]
     job.restart(2)
     job.check(job.save().url)
@@ -143,12 +154,12 @@ def test_a_few_frozen_bytes_stay_in_the_checkpoint(shm: Path, tmp_path: Path) ->
 def test_a_download_is_complete_and_a_lone_folder_names_the_remedy(shm: Path, tmp_path: Path) -> None:
     job = Job(shm, str(tmp_path / "job"))
     url, tar, bundle = job.save().url, tmp_path / "download.tar", tmp_path / f"{'0' * 64}.zip"
-    size, chunks = archive(url)
+    size, chunks = stream_archive(url)
     assert tar.write_bytes(b"".join(chunks)) == size
     with tarfile.open(tar) as opened:
         opened.extractall(tmp_path / "unpacked", filter="data")
     for path in (Path(url), tar, *(tmp_path / "unpacked").iterdir()):
-        assert inspect(str(path), 1) == job.step
+        assert inspect_checkpoint(str(path), 1) == job.step
         job.check(str(path))
         assert np.array_equal(keepstep.load(path).read()["tied"], job.weights[0])
     with zipfile.ZipFile(bundle, "w") as packed:
@@ -156,7 +167,7 @@ def test_a_download_is_complete_and_a_lone_folder_names_the_remedy(shm: Path, tm
             packed.write(file, file.relative_to(tmp_path))
     job.check(f"{bundle}/{Path(url).relative_to(tmp_path)}")
     alone = shutil.copytree(url, tmp_path / "alone")
-    for read in (lambda: keepstep.load(alone), lambda: inspect(str(alone), 1)):
+    for read in (lambda: keepstep.load(alone), lambda: inspect_checkpoint(str(alone), 1)):
         with pytest.raises(StateError, match=r"is missing.*Copy that folder.*keepstep checkpoints download"):
             read()
 
@@ -169,7 +180,7 @@ def job(request: pytest.FixtureRequest, shm: Path, tmp_path: Path) -> Job:
 def test_a_frozen_file_stays_exactly_as_long_as_it_is_needed(job: Job) -> None:
     old = job.save()
     (first,) = job.stored()
-    assert pin(old.url)
+    assert pin_checkpoint(old.url)
     job.weights[0][0] += 1
     job.restart(2)
     shares = job.write()
@@ -177,7 +188,7 @@ def test_a_frozen_file_stays_exactly_as_long_as_it_is_needed(job: Job) -> None:
     remove_unneeded(job.url, 2)  # one is pinned, and one is being written
     assert (len(both), job.stored()) == (2, both)
     new = job.commit(shares)
-    assert not remove(old.url)
+    assert not remove_checkpoint(old.url)
     remove_unneeded(job.url, 2)
     assert job.stored() == both
     open_folder(old.url).remove_all()  # by hand
@@ -186,7 +197,7 @@ def test_a_frozen_file_stays_exactly_as_long_as_it_is_needed(job: Job) -> None:
     assert job.stored() == both
     remove_unneeded(job.url, 2)
     assert {file.name for file in job.frozen.files()} == both.keys() - {first}
-    assert sweep(job.url, 3, 0) == []
+    assert remove_uncommitted(job.url, 3, 0) == []
     job.check(new.url)
 
 
@@ -197,33 +208,33 @@ def test_a_checkpoint_that_was_renamed_by_hand_keeps_its_frozen_file(shm: Path, 
     job.check(str(best))
 
 
-@pytest.mark.parametrize("part", Part)
-def test_a_resize_reads_frozen_files(shm: Path, tmp_path: Path, part: Part) -> None:
+@pytest.mark.parametrize("part", SectionKind)
+def test_a_resize_reads_frozen_files(shm: Path, tmp_path: Path, part: SectionKind) -> None:
     job = Job(shm, str(tmp_path), 2, part)
     record = job.save()
     assert record.frozen_bytes > 2 * MIN_FROZEN_BYTES
-    assert stage(record.url, shm, "staged", [0], 1) is None
+    assert stage_checkpoint(record.url, shm, "staged", [0], 1) is None
     state = read_staged(shm / "staged", 0, 1)
     for rank, own in enumerate(state.ranks):
-        np.testing.assert_equal((state.shared if part is Part.SHARED else own["parts"])["model"], job.model(rank))
+        np.testing.assert_equal((state.shared if part is SectionKind.SHARED else own["parts"])["model"], job.model(rank))
     assert len(state.ranks) == 2
 
 
 def test_a_failed_write_gives_back_only_its_own_frozen_file(shm: Path, tmp_path: Path) -> None:
     job = Job(shm, str(tmp_path))
     job.write()
-    discard(job.url, job.step, 1, 0)
+    discard_failed_write(job.url, job.step, 1, 0)
     assert job.stored() == {}
     kept = job.save()
     job.write()
-    discard(job.url, job.step, 1, 0)
-    assert verify(kept.url) is None
+    discard_failed_write(job.url, job.step, 1, 0)
+    assert verify_checkpoint(kept.url) is None
     shares = job.write()
     job.frozen.remove_all()
     with pytest.raises(StateError, match=r"frozen/frozen-.*not committed"):
         job.commit(shares)
     job.save()
-    assert verify(kept.url) is None
+    assert verify_checkpoint(kept.url) is None
 
 
 @pytest.mark.parametrize("noticed_by", ["a new attempt", "a verification"])
@@ -233,9 +244,9 @@ def test_the_next_checkpoint_repairs_all_that_need_a_damaged_file(job: Job, noti
     if noticed_by == "a new attempt":
         job.restart(2)
     else:
-        assert "does not match its checksum" in str(verify(old.url))
+        assert "does not match its checksum" in str(verify_checkpoint(old.url))
     job.save()
-    assert verify(old.url) is None
+    assert verify_checkpoint(old.url) is None
 
 
 def test_reading_back_covers_a_new_file_at_once_and_a_known_one_in_turns(shm: Path, tmp_path: Path) -> None:
@@ -247,11 +258,11 @@ def test_reading_back_covers_a_new_file_at_once_and_a_known_one_in_turns(shm: Pa
     job.damage()
     assert any(read_back(second.url) for _ in range(SLICES))
     job.save()
-    assert verify(first.url) is None
+    assert verify_checkpoint(first.url) is None
 
 
 def test_the_drill_damages_only_one_checkpoint(shm: Path, tmp_path: Path) -> None:
     job = Job(shm, str(tmp_path))
     old, new = job.save(), job.save()
     corrupt_byte(new.url)
-    assert (len(files_of(new.url)), verify(old.url), verify(new.url) is None) == (3, None, False)
+    assert (len(list_array_files(new.url)), verify_checkpoint(old.url), verify_checkpoint(new.url) is None) == (3, None, False)

@@ -13,14 +13,14 @@ import pytest
 import torch
 
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.slots import Part
+from keepstep.snapshot.formats.slots import SectionKind
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.state.parts import random_state
+from keepstep.state.parts import get_random_state
 from tests.keepstep.local_runs import flip_in_slot
 from workers.agent.state import restore_tester
-from workers.checkpoint.catalog import remove
+from workers.checkpoint.catalog import remove_checkpoint
 from workers.checkpoint.damage import corrupt_byte
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.contract.agent_messages import RestoreTestResult
 
 
@@ -31,19 +31,19 @@ def try_restore(shm: Path, url: str, step: int, ranks: list[int], world_size: in
 
 
 def own(rank: int) -> dict[str, Any]:
-    return {"parts": {"data": rank}, "random": random_state() | {"torch": torch.get_rng_state()}}
+    return {"parts": {"data": rank}, "random": get_random_state() | {"torch": torch.get_rng_state()}}
 
 
 def save(shm: Path, url: str, step: int) -> str:
     for rank in (0, 1):
         state = {"w": torch.arange(9000.0) * step, "n": np.int64(4)}
         SnapshotWriter(shm, RankPosition(rank, 2, rank, 2, 0), 0 if step == 10 else 10).write(step, state, own(rank), pin=False)
-    return commit(url, "job", 1, 0, step, 2, [write_share(shm, url, step, 1, 0, 0, 1, [0, 1])], 1.0, 2.0).url
+    return commit_checkpoint(url, "job", 1, 0, step, 2, [write_share(shm, url, step, 1, 0, 0, 1, [0, 1])], 1.0, 2.0).url
 
 
 def saved_alone(shm: Path, storage: Path, state: Any) -> str:
     SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0).write(1, state, {}, pin=False)
-    return commit(str(storage), "job", 1, 0, 1, 1, [write_share(shm, str(storage), 1, 1, 0, 0, 1, [0])], 1.0, 2.0).url
+    return commit_checkpoint(str(storage), "job", 1, 0, 1, 1, [write_share(shm, str(storage), 1, 1, 0, 0, 1, [0])], 1.0, 2.0).url
 
 
 def test_what_can_be_restored_is_compared_with_its_snapshot(shm: Path, tmp_path: Path) -> None:
@@ -59,7 +59,7 @@ def test_damage_is_found(shm: Path, tmp_path: Path) -> None:
     url = save(shm, str(tmp_path), 10)
     corrupt_byte(url)
     assert "does not match its checksum" in (try_restore(shm, url, 10, [0, 1], 2).problem or "")
-    remove(url)
+    remove_checkpoint(url)
     assert try_restore(shm, url, 10, [0, 1], 2).problem
 
 
@@ -80,7 +80,7 @@ def test_a_node_reads_only_its_share_and_needs_no_memory_for_it(shm: Path, tmp_p
         state = {name: np.zeros(size, np.uint8) for name in "ab"}
         SnapshotWriter(folder, RankPosition(node, 2, 0, 1, 0), 0).write(10, state, own(node) | {"shard": np.ones(size, np.uint8)}, pin=True)
         shares.append(write_share(folder, str(tmp_path), 10, 1, 0, node, 2, [node]))
-    url = commit(str(tmp_path), "job", 1, 0, 10, 2, shares, 1.0, 2.0).url
+    url = commit_checkpoint(str(tmp_path), "job", 1, 0, 10, 2, shares, 1.0, 2.0).url
     for name in ("shared-1", "rank-1"):
         with open(f"{url}/{name}.safetensors", "r+b") as file:
             file.seek(size // 2)
@@ -97,7 +97,7 @@ def test_a_node_reads_only_its_share_and_needs_no_memory_for_it(shm: Path, tmp_p
 
 def test_a_damaged_snapshot_is_not_blamed_on_the_checkpoint(shm: Path, tmp_path: Path) -> None:
     url = saved_alone(shm, tmp_path, {"a": np.zeros(200_000)})
-    flip_in_slot(shm, 0, 1, Part.SHARED, 1_500_000)
+    flip_in_slot(shm, 0, 1, SectionKind.SHARED, 1_500_000)
     found = try_restore(shm, url, 1, [0], 1)
     assert (found.problem, found.compared) == (None, False)
 

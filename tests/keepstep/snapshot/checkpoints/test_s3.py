@@ -14,15 +14,22 @@ from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.make import spec
-from workers.checkpoint.archive import archive
-from workers.checkpoint.catalog import catalog, pin, remove, stage, unpin, verify
+from workers.checkpoint.archive import stream_archive
+from workers.checkpoint.catalog import (
+    list_checkpoints,
+    pin_checkpoint,
+    remove_checkpoint,
+    stage_checkpoint,
+    unpin_checkpoint,
+    verify_checkpoint,
+)
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.sketches import deliver_sketches, store_sketches
 from workers.checkpoint.verification_files import remove_bases
-from workers.checkpoint.writer import commit, write_share
+from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.coordinator.checkpoint_listing import read_catalog
 from workers.storage.folders import open_folder
-from workers.storage.owner import Fenced, FolderOwner, claim
+from workers.storage.owner import Fenced, FolderOwner, claim_ownership
 
 pytestmark = pytest.mark.slow
 
@@ -32,28 +39,28 @@ pytest.importorskip("s3fs", reason="needs keepstep[s3]")
 def save(shm: Path, s3_url: str, writer: SnapshotWriter, step: int) -> str:
     writer.write(step, {"w": np.arange(3_000_000) + step}, {"parts": {"sample": step}}, pin=False)
     share = write_share(shm, s3_url, step, 1, 0, 0, 1, [0])
-    return commit(s3_url, "job-x", 1, 0, step, 1, [share], 1.0, 2.0).url
+    return commit_checkpoint(s3_url, "job-x", 1, 0, step, 1, [share], 1.0, 2.0).url
 
 
 def test_a_checkpoint_round_trips(shm: Path, s3_url: str) -> None:
-    claim(s3_url, FolderOwner("job-x", 1, 0))
+    claim_ownership(s3_url, FolderOwner("job-x", 1, 0))
     writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
     first, second = save(shm, s3_url, writer, 10), save(shm, s3_url, writer, 20)
-    assert [(c.url, c.step, c.problem) for c in catalog(s3_url)] == [(second, 20, None), (first, 10, None)]
-    assert verify(second) is None
-    size, chunks = archive(second)
+    assert [(c.url, c.step, c.problem) for c in list_checkpoints(s3_url)] == [(second, 20, None), (first, 10, None)]
+    assert verify_checkpoint(second) is None
+    size, chunks = stream_archive(second)
     assert sum(map(len, chunks)) == size
-    assert pin(first)
-    assert not remove(first)
-    unpin(first)
+    assert pin_checkpoint(first)
+    assert not remove_checkpoint(first)
+    unpin_checkpoint(first)
     corrupt_byte(second)
-    assert "does not match its checksum" in str(verify(second))
-    assert "does not match its checksum" in str(stage(second, shm, "staged", [0], 1))
-    assert stage(first, shm, "staged", [0], 1) is None
+    assert "does not match its checksum" in str(verify_checkpoint(second))
+    assert "does not match its checksum" in str(stage_checkpoint(second, shm, "staged", [0], 1))
+    assert stage_checkpoint(first, shm, "staged", [0], 1) is None
     found = read_staged(shm / "staged", 0, 1)
     assert found.shared["w"].tobytes() == (np.arange(3_000_000) + 10).tobytes()
     assert found.own == {"parts": {"sample": 10}}
-    assert remove(first)
+    assert remove_checkpoint(first)
     assert [c.step for c in read_catalog(spec(1, storage_url=s3_url, attempt=2, job_id="job-x"), 3)[0]] == [20]
     with pytest.raises(Fenced, match="was replaced by attempt 2, generation 3"):
         save(shm, s3_url, writer, 30)
@@ -63,7 +70,9 @@ def test_a_base_checkpoint_carries_sketches_and_leaves_nothing(shm: Path, s3_url
     writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
     for step, is_base in ((19, True), (20, False)):
         writer.write(step, {"w": np.arange(3) + step}, {}, pin=False)
-        commit(s3_url, "job-x", 1, 0, step, 1, [write_share(shm, s3_url, step, 1, 0, 0, 1, [0], is_base=is_base)], 1.0, 2.0, is_base)
+        commit_checkpoint(
+            s3_url, "job-x", 1, 0, step, 1, [write_share(shm, s3_url, step, 1, 0, 0, 1, [0], is_base=is_base)], 1.0, 2.0, is_base
+        )
     base = f"{s3_url}/checkpoints/{folder_name(19, 1, 0, is_base=True)}"
     sketch = SketchFile(SketchHeader(19, 20, 0, 1, 1.0, None), b"values")
     write_sketch(shm, 0, 0, sketch)

@@ -13,15 +13,22 @@ import pytest
 
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.formats.checkpoint_format import FOLDER
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.formats.slots import list_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from keepstep.system import free_memory
 from tests.keepstep.restored import read_staged
 from workers.checkpoint import catalog as catalogue
-from workers.checkpoint.catalog import catalog, remove, stage, sweep, unstage, verify
-from workers.checkpoint.writer import commit, write_share
-from workers.contract.agent_messages import CheckpointProblem, Unfit
+from workers.checkpoint.catalog import (
+    list_checkpoints,
+    remove_checkpoint,
+    remove_uncommitted,
+    stage_checkpoint,
+    unstage_checkpoint,
+    verify_checkpoint,
+)
+from workers.checkpoint.writer import commit_checkpoint, write_share
+from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 
 NODES, PER_NODE = 2, 2
 WORLD = NODES * PER_NODE
@@ -49,12 +56,12 @@ def save(shm: Path, url: str, step: int, attempt: int = 1, generation: int = 0) 
                 step, shared(step), own(step, rank), pin=True
             )
         shares.append(write_share(folder, url, step, attempt, generation, index, NODES, ranks))
-    return commit(url, "job", attempt, generation, step, WORLD, shares, started_at=10.0, now=12.5).url
+    return commit_checkpoint(url, "job", attempt, generation, step, WORLD, shares, started_at=10.0, now=12.5).url
 
 
 def check_staged(shm: Path, url: str, step: int) -> None:
     for folder, ranks in nodes(shm):
-        assert stage(url, folder, "staged", ranks, WORLD) is None
+        assert stage_checkpoint(url, folder, "staged", ranks, WORLD) is None
         for rank in ranks:
             found = read_staged(folder / "staged", rank, WORLD)
             assert found.step == step
@@ -64,7 +71,7 @@ def check_staged(shm: Path, url: str, step: int) -> None:
             assert found.own.keys() == own(step, rank).keys()
             if rank:
                 assert found.own["random"].tolist() == own(step, rank)["random"].tolist()
-        unstage(folder, "staged")
+        unstage_checkpoint(folder, "staged")
         assert not (folder / "staged").exists()
 
 
@@ -80,19 +87,19 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
 
 
 def test_save_list_stage(shm: Path, url: str) -> None:
-    assert catalog(url) == []
+    assert list_checkpoints(url) == []
     first, second = save(shm, url, 100), save(shm, url, 200, generation=1)
-    refs = catalog(url)
+    refs = list_checkpoints(url)
     assert [(r.url, r.step, r.attempt, r.generation, r.record and r.record.world_size, r.problem) for r in refs] == [
         (second, 200, 1, 1, WORLD, None),
         (first, 100, 1, 0, WORLD, None),
     ]
-    assert verify(first) is None
+    assert verify_checkpoint(first) is None
     check_staged(shm, first, 100)
     check_staged(shm, second, 200)
-    remove(second)
-    assert [r.step for r in catalog(url)] == [100]
-    remove(second)  # again is harmless
+    remove_checkpoint(second)
+    assert [r.step for r in list_checkpoints(url)] == [100]
+    remove_checkpoint(second)  # again is harmless
 
 
 def test_record_and_files(shm: Path, tmp_path: Path) -> None:
@@ -150,17 +157,17 @@ def test_damage_is_found_and_the_previous_one_taken(shm: Path, tmp_path: Path, d
     DAMAGE[damage](newest)
     if damage == "renamed folder":
         newest = newest.rename(newest.with_name("step-000000000300.a1.g0"))
-    assert (verify(str(newest)) is not None) or damage == "renamed folder"
+    assert (verify_checkpoint(str(newest)) is not None) or damage == "renamed folder"
     target, ranks = nodes(shm)[1]
     skipped = []
-    for ref in catalog(url):
-        problem = ref.problem or stage(ref.url, target, "staged", ranks, WORLD)
+    for ref in list_checkpoints(url):
+        problem = ref.problem or stage_checkpoint(ref.url, target, "staged", ranks, WORLD)
         if damage in ("ten bytes short", "swapped files") and problem is None:
-            problem = stage(ref.url, nodes(shm)[0][0], "staged", nodes(shm)[0][1], WORLD)
+            problem = stage_checkpoint(ref.url, nodes(shm)[0][0], "staged", nodes(shm)[0][1], WORLD)
         if problem is None:
             assert ref.step == 100
             break
-        assert problem.why is Unfit.DAMAGED
+        assert problem.why is RestoreRejection.DAMAGED
         assert len(problem.text) > 15
         assert not list(target.glob(".staged*"))
         skipped.append(ref.step)
@@ -171,9 +178,9 @@ def test_damage_is_found_and_the_previous_one_taken(shm: Path, tmp_path: Path, d
 
 def test_other_world_size_is_refused_with_both_numbers(shm: Path, tmp_path: Path) -> None:
     ref = save(shm, str(tmp_path), 100)
-    problem = stage(ref, shm / "node0", "staged", [0], 3)
+    problem = stage_checkpoint(ref, shm / "node0", "staged", [0], 3)
     assert problem is not None
-    assert problem.why is Unfit.UNSUITED
+    assert problem.why is RestoreRejection.UNSUITED
     assert problem.text.startswith(f"it was written by {WORLD} ranks, but this job has 3; use {WORLD} ranks, or call")
 
 
@@ -182,11 +189,11 @@ def test_newer_format_is_refused(shm: Path, tmp_path: Path, monkeypatch: pytest.
     outer = json.loads((folder / "manifest.json").read_text())
     outer["manifest"]["format"] = 99
     (folder / "manifest.json").write_text(json.dumps(outer))
-    (ref,) = catalog(str(tmp_path))
+    (ref,) = list_checkpoints(str(tmp_path))
     assert ref.problem == CheckpointProblem(
-        Unfit.UNSUITED, "the manifest has format 99, but this version reads only up to 3. Use a newer KeepStep"
+        RestoreRejection.UNSUITED, "the manifest has format 99, but this version reads only up to 3. Use a newer KeepStep"
     )
-    assert verify(str(folder)) == ref.problem
+    assert verify_checkpoint(str(folder)) == ref.problem
 
 
 def test_commit_refuses_an_incomplete_checkpoint(shm: Path, tmp_path: Path) -> None:
@@ -194,12 +201,15 @@ def test_commit_refuses_an_incomplete_checkpoint(shm: Path, tmp_path: Path) -> N
     save(shm, url, 100)
     shares = [write_share(f, url, 100, 1, 1, i, NODES, ranks) for i, (f, ranks) in enumerate(nodes(shm))]
     with pytest.raises(StateError, match=r"saved ranks \[0, 1\], but the group has 4"):
-        commit(url, "job", 1, 1, 100, WORLD, shares[:1], 0.0, 1.0)
+        commit_checkpoint(url, "job", 1, 1, 100, WORLD, shares[:1], 0.0, 1.0)
     folder = tmp_path / FOLDER / "step-000000000100.a1.g1"
     truncate(folder / "shared-1.safetensors", -1)
     with pytest.raises(StateError, match="not committed"):
-        commit(url, "job", 1, 1, 100, WORLD, shares, 0.0, 1.0)
-    assert [r.problem for r in catalog(url)] == [CheckpointProblem(Unfit.DAMAGED, "it has no manifest, so it was never committed"), None]
+        commit_checkpoint(url, "job", 1, 1, 100, WORLD, shares, 0.0, 1.0)
+    assert [r.problem for r in list_checkpoints(url)] == [
+        CheckpointProblem(RestoreRejection.DAMAGED, "it has no manifest, so it was never committed"),
+        None,
+    ]
 
 
 def test_nodes_that_differ_are_never_committed(shm: Path, tmp_path: Path) -> None:
@@ -214,16 +224,16 @@ def test_nodes_that_differ_are_never_committed(shm: Path, tmp_path: Path) -> Non
 
 def test_an_earlier_commit_is_found_with_its_recorded_details(shm: Path, tmp_path: Path) -> None:
     url = str(tmp_path / "job")
-    assert catalogue.committed(url, "job", 7, 1, 0) is None
+    assert catalogue.find_committed_checkpoint(url, "job", 7, 1, 0) is None
     made = save(shm, url, 7)
-    found = catalogue.committed(url, "job", 7, 1, 0)
+    found = catalogue.find_committed_checkpoint(url, "job", 7, 1, 0)
     assert found is not None
     assert (found.url, found.step, found.world_size, found.committed_at, found.write_seconds) == (made, 7, WORLD, 12.5, 2.5)
     assert found.bytes == sum(path.stat().st_size for path in Path(made).iterdir())
     assert found.files == len(list(Path(made).iterdir()))
-    assert catalogue.committed(url, "another", 7, 1, 0) is None
+    assert catalogue.find_committed_checkpoint(url, "another", 7, 1, 0) is None
     (Path(made) / "manifest.json").write_text("{}")
-    assert catalogue.committed(url, "job", 7, 1, 0) is None
+    assert catalogue.find_committed_checkpoint(url, "job", 7, 1, 0) is None
 
 
 def test_committed_is_never_written_again(shm: Path, tmp_path: Path) -> None:
@@ -239,10 +249,10 @@ def test_sweep_removes_what_earlier_attempts_and_generations_left(shm: Path, tmp
     (torn / "manifest.json").unlink()
     current = Path(save(shm, url, 300, attempt=2))
     (current / "manifest.json").unlink()
-    assert sweep(url, attempt=2, generation=0) == [str(torn)]
-    assert sorted(r.step for r in catalog(url)) == [100, 300]
-    assert sweep(url, attempt=2, generation=1) == [str(current)]
-    assert verify(kept) is None
+    assert remove_uncommitted(url, attempt=2, generation=0) == [str(torn)]
+    assert sorted(r.step for r in list_checkpoints(url)) == [100, 300]
+    assert remove_uncommitted(url, attempt=2, generation=1) == [str(current)]
+    assert verify_checkpoint(kept) is None
 
 
 def test_full_disk_leaves_the_previous_checkpoint_and_no_part(shm: Path, tmp_path: Path) -> None:
@@ -261,7 +271,7 @@ def test_full_disk_leaves_the_previous_checkpoint_and_no_part(shm: Path, tmp_pat
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
         signal.signal(signal.SIGXFSZ, before)
-    assert verify(first) is None
+    assert verify_checkpoint(first) is None
     assert not [p for p in tmp_path.rglob("*") if p.name.endswith(".part")]
 
 
@@ -270,8 +280,8 @@ def test_no_room_to_stage(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
     url = save(shm, str(tmp_path), 100)
     (tmp_path / "meminfo").write_text("MemTotal: 99 kB\nMemAvailable: 0 kB\n")
     monkeypatch.setattr(free_memory, "MEMINFO", tmp_path / "meminfo")
-    problem = stage(url, shm / "node0", "staged", [0, 1], WORLD)
+    problem = stage_checkpoint(url, shm / "node0", "staged", [0, 1], WORLD)
     assert problem is not None
-    assert problem.why is Unfit.NO_ROOM
+    assert problem.why is RestoreRejection.NO_ROOM
     assert "only 0 are free" in problem.text
-    assert holdings(shm / "node0", [0, 1], verify=True)[0].valid
+    assert list_snapshots(shm / "node0", [0, 1], verify=True)[0].valid

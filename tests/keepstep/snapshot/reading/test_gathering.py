@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from keepstep.data import Batches
-from keepstep.snapshot.formats.slots import Part, copy_path, read_header
+from keepstep.snapshot.formats.slots import SectionKind, copy_path, read_header
 from keepstep.snapshot.reading.reader import open_copies
 from tests.keepstep.peer_nodes import own, recover, send_own, shared, trained
 from tests.keepstep.restored import copied
 from tests.workers.make import group
-from workers.policy.model.group import Stage
-from workers.replication.copies import drop_other_lineups, keep_for, set_aside
+from workers.policy.model.group import CoordinatorState
+from workers.replication.copies import convert_slots_to_copies, drop_reassigned_copies, prune_copies
 
 
 @pytest.mark.parametrize("memory", ["sound", "damaged", "empty"])
@@ -25,21 +25,23 @@ def test_one_node_gathers_the_state_of_all_old_ranks(shm: Path, memory: str) -> 
         after = replace(before, nodes=before.nodes[1:2])
         send_own(nodes, 40)
         if memory == "damaged":
-            stays.damage(2, 40, Part.OWN)
-            stays.damage(3, 40, Part.SHARED)
+            stays.damage(2, 40, SectionKind.OWN)
+            stays.damage(3, 40, SectionKind.SHARED)
         if memory == "empty":
             stays.wipe()
         for node in nodes:
             node.adopt(after)
-            set_aside(node.shm, node.ranks, after.world_size)
-        restore, problems = recover(nodes, group(Stage.LOCATING, given=after).with_roster(leaving=before.nodes[::2], next_index=3))
+            convert_slots_to_copies(node.shm, node.ranks, after.world_size)
+        restore, problems = recover(
+            nodes, group(CoordinatorState.LOCATING, given=after).with_membership(leaving=before.nodes[::2], next_index=3)
+        )
     assert (restore.step, restore.world_size, problems) == (40, 6, [])
-    keep_for(stays.shm, stays.ranks, after.world_size, 40)
+    prune_copies(stays.shm, stays.ranks, after.world_size, 40)
     state = copied(open_copies(stays.shm, "copies-40", 0, 2, 6))
     assert [each["random"].tolist() for each in state.ranks] == [own(40, rank)["random"].tolist() for rank in range(6)]
     assert all((state.shared["model"][name] == value).all() for name, value in shared(40)["model"].items())
     assert read_header(copy_path(stays.shm, 2, 39)) is None
-    drop_other_lineups(stays.shm, stays.ranks, after.world_size)
+    drop_reassigned_copies(stays.shm, stays.ranks, after.world_size)
     assert not list(stays.shm.iterdir())
 
 

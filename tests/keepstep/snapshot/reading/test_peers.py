@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.snapshot.formats.slots import Part, copy_path
+from keepstep.snapshot.formats.slots import SectionKind, copy_path
 from keepstep.system import cgroups, free_memory
 from tests.keepstep.peer_nodes import PER_NODE, Node, own, recover, send_own, shared, trained
-from workers.replication.copies import copies, keep_for
+from workers.replication.copies import list_copies, prune_copies
 
 
 @pytest.fixture(params=["verified at the stop", "verified after the launch"])
@@ -27,7 +27,7 @@ def nodes(shm: Path, request: pytest.FixtureRequest) -> Iterator[list[Node]]:
 def test_damaged_shared_parts_are_repaired_from_the_other_node(nodes: list[Node]) -> None:
     """Each node lost another half of the shared arrays, so only together they have all of them."""
     for rank in (0, 3):
-        nodes[rank // PER_NODE].damage(rank, 40, Part.SHARED)
+        nodes[rank // PER_NODE].damage(rank, 40, SectionKind.SHARED)
     restore, problems = recover(nodes)
     assert (restore.step, problems) == (40, [])
     for node in nodes:
@@ -57,21 +57,21 @@ def test_a_fetch_leaves_other_snapshots_as_they_are(nodes: list[Node]) -> None:
 
 def test_a_damaged_own_part_comes_from_the_neighbor_or_costs_the_step(nodes: list[Node]) -> None:
     for step in (39, 40):
-        nodes[1].damage(2, step, Part.OWN)
+        nodes[1].damage(2, step, SectionKind.OWN)
     assert recover(nodes)[0].step == 39
     nodes[1].check(39)
 
 
-@pytest.mark.parametrize("part", Part)
-def test_damaged_sources_are_not_used(shm: Path, part: Part) -> None:
+@pytest.mark.parametrize("part", SectionKind)
+def test_damaged_sources_are_not_used(shm: Path, part: SectionKind) -> None:
     """With three nodes, another replica can replace a damaged shared part, but not a rank's own state."""
     with trained(shm, 3) as nodes:
         nodes[1].wipe()
         giver = nodes[2]  # it has the own state of node 1, and is the first to be asked for the shared arrays
         giver.verifies = False
-        giver.damage(4, 39, part, copy_path(giver.shm, 2, 39) if part is Part.OWN else None)
+        giver.damage(4, 39, part, copy_path(giver.shm, 2, 39) if part is SectionKind.OWN else None)
         restore, problems = recover(nodes)
-    if part is Part.SHARED:
+    if part is SectionKind.SHARED:
         assert (restore.step, problems) == (39, [])
         nodes[1].check(39)
     else:
@@ -83,7 +83,7 @@ def test_a_replica_with_other_bits_is_refused(nodes: list[Node]) -> None:
     nodes[1].train_from(39)
     for rank, writer in zip(nodes[1].ranks, nodes[1].writers, strict=True):
         writer.write(40, shared(41), own(40, rank), pin=False)
-    nodes[0].damage(0, 40, Part.SHARED)
+    nodes[0].damage(0, 40, SectionKind.SHARED)
     restore, (problem,) = recover(nodes)
     assert "differs between the nodes" in problem
     assert restore.step == 39
@@ -106,8 +106,8 @@ def test_a_restart_keeps_only_the_copies_of_its_step_and_the_one_before(shm: Pat
             for node in nodes:
                 node.step(step)
             send_own(nodes, step)
-    keep_for(nodes[0].shm, nodes[0].ranks, 4, 42)
-    assert {copy.step for copy in copies(nodes[0].shm)} == {41, 42}
+    prune_copies(nodes[0].shm, nodes[0].ranks, 4, 42)
+    assert {copy.step for copy in list_copies(nodes[0].shm)} == {41, 42}
 
 
 def test_room_is_what_folder_machine_and_control_groups_leave(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,37 +16,37 @@ import pytest
 
 from keepstep.common.progress import PROGRESS
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.rank_config import RankPosition, RestoreFrom
+from keepstep.protocol.rank_config import RankPosition, RestoreConfig
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.stages.restore import read_state, resized
-from keepstep.snapshot.formats.slots import Part, copy_path
+from keepstep.rank.stages.restore import read_state, resize_stages
+from keepstep.snapshot.formats.slots import SectionKind, copy_path
 from keepstep.snapshot.reading.reader import open_copies
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.state.parts import random_state
-from keepstep.state.rank_local import OwnState
-from keepstep.state.saved_arrays import Reads, loaded
-from keepstep.state.shards import Box, read_box, sharded
+from keepstep.state.parts import get_random_state
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_arrays import ReadBatch, load_tree
+from keepstep.state.shards import ShardBox, make_sharded_node, read_box
 from keepstep.state.tree import StateError, StateUnavailable
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.peer_nodes import PER_NODE, Node, connected, recover
 from tests.workers.local_agents import led, led_spec
 from tests.workers.make import GENERATION, NOTHING, group, spec
 from tests.workers.make import rank as rank_report
-from workers.agent.ranks.rank_reports import Window
+from workers.agent.ranks.rank_reports import StepTimeWindow
 from workers.agent.ranks.watched_rank import WatchedRank
-from workers.checkpoint.catalog import stage
-from workers.checkpoint.staged_share import share_of
-from workers.checkpoint.writer import commit, write_share
-from workers.contract.agent_messages import CheckpointFound, LaunchOrder, RestoreOrder
-from workers.coordinator.peer_addresses import wired
+from workers.checkpoint.catalog import stage_checkpoint
+from workers.checkpoint.staged_share import assign_old_ranks
+from workers.checkpoint.writer import commit_checkpoint, write_share
+from workers.contract.agent_messages import CatalogEntry, LaunchOrder, RestoreOrder
+from workers.coordinator.peer_addresses import build_launch_orders
 from workers.policy.model.actions import StageCheckpoint
-from workers.policy.model.group import Stage
+from workers.policy.model.group import CoordinatorState
 from workers.policy.recovery.restore_choice import _order_for
 from workers.replication import resize_shares
-from workers.replication.channel import Channel
-from workers.replication.copies import set_aside
-from workers.replication.resize_shares import Relay
+from workers.replication.channel import PeerChannel
+from workers.replication.copies import convert_slots_to_copies
+from workers.replication.resize_shares import PieceRelay
 
 WHOLE = np.arange(24 * 65536, dtype=np.int32).reshape(24, -1)  # 6 MiB
 SLACK = 50_000  # bytes of descriptions and headers
@@ -64,9 +64,9 @@ def train(nodes: list[Node], count: int, equal: int = 1) -> None:
         node.adopt(spec(count, processes_per_node=PER_NODE))
         node.train_from(0)
         for rank, writer in zip(node.ranks, node.writers, strict=True):
-            shard = sharded(WHOLE.shape, ["S(0)"], (rank * rows, 0), WHOLE[rank * rows : (rank + 1) * rows])
+            shard = make_sharded_node(WHOLE.shape, ["S(0)"], (rank * rows, 0), WHOLE[rank * rows : (rank + 1) * rows])
             parts = {"w": shard, "equal": np.ones(abs(equal)) * (1 + (equal < 0 and rank == count * PER_NODE - 1))}
-            writer.write(5, {"a": np.arange(3), "b": np.arange(4)}, OwnState(parts, elastic=True).tree(), pin=False)
+            writer.write(5, {"a": np.arange(3), "b": np.arange(4)}, RankLocalState(parts, elastic=True).tree(), pin=False)
 
 
 def resize(nodes: list[Node], before: int, after: int) -> None:
@@ -74,21 +74,23 @@ def resize(nodes: list[Node], before: int, after: int) -> None:
     given = replace(places, nodes=places.nodes[:after])
     for node in nodes:
         node.adopt(given)
-        set_aside(node.shm, node.ranks, given.world_size)
-    restore, problems = recover(nodes, group(Stage.LOCATING, given=given).with_roster(leaving=places.nodes[after:], next_index=len(nodes)))
+        convert_slots_to_copies(node.shm, node.ranks, given.world_size)
+    restore, problems = recover(
+        nodes, group(CoordinatorState.LOCATING, given=given).with_membership(leaving=places.nodes[after:], next_index=len(nodes))
+    )
     assert (restore.step, restore.world_size, problems) == (5, before * PER_NODE, [])
 
 
 def parts_of(node: Node, folder: str, rank: int, world_size: int) -> Any:
     state = open_copies(node.shm, folder, rank, world_size)
-    assert loaded(state.shared)["b"].tolist() == [0, 1, 2, 3]
-    return resized(state, rank, world_size)[0][0].own.parts
+    assert load_tree(state.shared)["b"].tolist() == [0, 1, 2, 3]
+    return resize_stages(state, rank, world_size)[0][0].own.parts
 
 
 def check_shard(node: Node, folder: str, rank: int, world_size: int) -> None:
     rows = len(WHOLE) // world_size
-    wanted, shards = Box((rank * rows, 0), (rows, WHOLE.shape[1])), parts_of(node, folder, rank, world_size)["w"]
-    with Reads() as reads:
+    wanted, shards = ShardBox((rank * rows, 0), (rows, WHOLE.shape[1])), parts_of(node, folder, rank, world_size)["w"]
+    with ReadBatch() as reads:
         shard = read_box(reads, shards, wanted, np.zeros(wanted.shape, np.int32))
     assert np.array_equal(shard, WHOLE[rank * rows : (rank + 1) * rows])
 
@@ -97,15 +99,15 @@ def check_shard(node: Node, folder: str, rank: int, world_size: int) -> None:
 def relays(nodes: list[Node], saved_by: int) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for node in nodes:
-            stack.enter_context(contextlib.closing(Relay(node.shm, [each.port for each in nodes], saved_by)))
+            stack.enter_context(contextlib.closing(PieceRelay(node.shm, [each.port for each in nodes], saved_by)))
         yield
 
 
 @pytest.fixture
 def received(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The sizes of everything that agents receive from each other."""
-    sizes, receive = [], Channel.receive_into
-    monkeypatch.setattr(Channel, "receive_into", lambda channel, target: (sizes.append(len(target)), receive(channel, target))[1])
+    sizes, receive = [], PeerChannel.receive_into
+    monkeypatch.setattr(PeerChannel, "receive_into", lambda channel, target: (sizes.append(len(target)), receive(channel, target))[1])
     return sizes
 
 
@@ -127,10 +129,12 @@ def test_nodes_and_ranks_take_about_their_share(
             assert sum(received) < WHOLE.nbytes * abs(before - after) // before + SLACK
         else:
             shares = [write_share(node.shm, str(tmp_path), 5, 1, 0, node.index, before, list(node.ranks)) for node in nodes[:before]]
-            url = commit(str(tmp_path), "job", 1, 0, 5, saved_by, shares, 0.0, 1.0).url
+            url = commit_checkpoint(str(tmp_path), "job", 1, 0, 5, saved_by, shares, 0.0, 1.0).url
             for node in nodes[:after]:
                 start = bytes_read()
-                assert stage(url, node.shm, folder, range(node.index * PER_NODE, (node.index + 1) * PER_NODE), world_size) is None
+                assert (
+                    stage_checkpoint(url, node.shm, folder, range(node.index * PER_NODE, (node.index + 1) * PER_NODE), world_size) is None
+                )
                 assert bytes_read() - start < most
         with relays(nodes[:after], saved_by):
             for rank in range(world_size):
@@ -162,27 +166,27 @@ def test_a_holder_that_fails_is_not_the_fault_of_the_script(shm: Path, monkeypat
         with relays(nodes[:2], 6):
             shards, copy = parts_of(nodes[0], "copies-5", 0, 4)["w"], copy_path(nodes[1].shm, 2, 5)
             if "block" in fault:
-                nodes[1].damage(2, 5, Part.OWN, copy)
+                nodes[1].damage(2, 5, SectionKind.OWN, copy)
             elif "gone" in fault:
                 copy.unlink()
             else:
                 ports.close()
             with pytest.raises(StateUnavailable, match=fault):
-                loaded(shards)
+                load_tree(shards)
 
 
 @pytest.mark.parametrize(("saved_by", "world_size"), [(1, 6), (6, 6), (8, 6), (5, 6), (100, 6)])
 def test_each_rank_of_a_checkpoint_is_in_one_share(saved_by: int, world_size: int) -> None:
-    shares = [share_of([first, first + 1], world_size, saved_by) for first in range(0, world_size, 2)]
+    shares = [assign_old_ranks([first, first + 1], world_size, saved_by) for first in range(0, world_size, 2)]
     assert [rank for share in shares for rank in share] == list(range(saved_by))
     assert saved_by != world_size or shares == [[0, 1], [2, 3], [4, 5]]
 
 
 @pytest.mark.parametrize(("saved_by", "holders"), [(2, 0), (3, 2)])
 def test_only_a_resize_gives_each_node_the_ports_of_all(shm: Path, saved_by: int, holders: int) -> None:
-    restore = _order_for(group(Stage.LOCATING, given=spec(2)), CheckpointFound("url", 5, world_size=saved_by))
+    restore = _order_for(group(CoordinatorState.LOCATING, given=spec(2)), CatalogEntry("url", 5, world_size=saved_by))
     with connected(shm, 2) as nodes:
-        orders = wired(LaunchOrder(1, restore, 6, "127.0.0.1", 1, False), spec(2), [node.port for node in nodes])
+        orders = build_launch_orders(LaunchOrder(1, restore, 6, "127.0.0.1", 1, False), spec(2), [node.port for node in nodes])
     assert [len(order.holders) for order in orders] == [holders] * 2
 
 
@@ -193,19 +197,21 @@ def test_each_old_rank_is_a_sign_of_life(shm: Path, monkeypatch: pytest.MonkeyPa
         board = StatusPage.create(NodeFiles(nodes[0].shm).status_page(0), GENERATION, 1)
         board.phase(RankPhase.RESTORE)
         monkeypatch.setattr(PROGRESS, "_board", board)
-        watched = WatchedRank(rank_report(0, pid=None), LaunchOrder(GENERATION, NOTHING, 6, "", 1, False), Window(), nodes[0].shm, [])
-        watched.read_board()
+        watched = WatchedRank(
+            rank_report(0, pid=None), LaunchOrder(GENERATION, NOTHING, 6, "", 1, False), StepTimeWindow(), nodes[0].shm, []
+        )
+        watched.read_status_page()
         before, config = watched.signs.shown, SimpleNamespace(shm=nodes[0].shm, place=RankPosition(0, 4, 0, PER_NODE, GENERATION))
         with relays(nodes[:2], 6):
-            assert len(list(read_state(config, RestoreFrom(5, Source.PEER, None, 6)).ranks)) == 6  # type: ignore[arg-type]
-        watched.read_board()
+            assert len(list(read_state(config, RestoreConfig(5, Source.PEER, None, 6)).ranks)) == 6  # type: ignore[arg-type]
+        watched.read_status_page()
     assert (board.read().progress, watched.signs.shown != before) == (6, True)
 
 
 @pytest.mark.slow
 def test_real_agents_resume_a_checkpoint_of_three_ranks_with_two(shm: Path, tmp_path: Path) -> None:
     for rank in range(3):
-        own = OwnState({"state": {"w": np.full(9, 7.0)}}, random_state(), elastic=True)
+        own = RankLocalState({"state": {"w": np.full(9, 7.0)}}, get_random_state(), elastic=True)
         SnapshotWriter(shm, RankPosition(rank, 3, rank, 3, 0), 0).write(5, {}, own.tree(), pin=False)
     url = store_checkpoint(shm, tmp_path / "old", 5, 3)
 

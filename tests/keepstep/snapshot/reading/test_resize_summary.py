@@ -12,18 +12,18 @@ import numpy as np
 import pytest
 
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.rank.stages.restore import resized
+from keepstep.rank.stages.restore import resize_stages
 from keepstep.snapshot.reading import reader
-from keepstep.snapshot.reading.remote_shards import DESCRIPTION, SUMMARY, Elsewhere
+from keepstep.snapshot.reading.remote_shards import DESCRIPTION, SUMMARY, RemoteCopies
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.state.rank_local import OwnState
-from keepstep.state.saved_arrays import Reads, loaded
-from keepstep.state.saved_stages import SavedStage, pack
-from keepstep.state.shards import SCATTERED, SHARDED, Box, read_box, sharded, whole
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_arrays import ReadBatch, load_tree
+from keepstep.state.saved_stages import SavedStage, pack_stages
+from keepstep.state.shards import SCATTERED, SHARDED, ShardBox, make_sharded_node, read_box, whole_box
 from keepstep.state.stage_keys import StageKey
 from keepstep.state.tree import StateError
 from tests.workers.replication.ports import listening
-from workers.replication.resize_shares import Relay
+from workers.replication.resize_shares import PieceRelay
 
 WHOLE = np.arange(96 * 6, dtype=np.int32).reshape(96, 6)
 OLD, ODD = 24, 17
@@ -38,57 +38,57 @@ class Job:
     described: list[int] = field(default_factory=list)  # the size of each description that a new rank has parsed
     senders: set[int] = field(default_factory=set)  # the old ranks whose arrays it has asked for
 
-    def save(self, count: int, *stages: Callable[[int], OwnState]) -> None:
+    def save(self, count: int, *stages: Callable[[int], RankLocalState]) -> None:
         for rank in range(count):
             (folder := self.shm / ("other" if rank else "") / "old").mkdir(parents=True, exist_ok=True)
             saved = [SavedStage(StageKey(str(i)), 5, ["draw"], {}, own(rank)) for i, own in enumerate(stages)]
-            SnapshotWriter(folder, RankPosition(rank, count, 0, 1, 0), 0).write(5, *pack(saved, len(saved) - 1), pin=False)
+            SnapshotWriter(folder, RankPosition(rank, count, 0, 1, 0), 0).write(5, *pack_stages(saved, len(saved) - 1), pin=False)
         ports = [self.stack.enter_context(listening(shm)).address for shm in (self.shm, self.shm / "other")]
-        self.stack.enter_context(contextlib.closing(Relay(self.shm, ports, count)))
+        self.stack.enter_context(contextlib.closing(PieceRelay(self.shm, ports, count)))
 
     def resume(self, rank: int, world_size: int, stage: int = -1) -> SavedStage:
         self.described.clear()
         self.senders.clear()
-        return resized(reader.open_copies(self.shm, "old", rank, world_size), rank, world_size)[0][stage]
+        return resize_stages(reader.open_copies(self.shm, "old", rank, world_size), rank, world_size)[0][stage]
 
 
 @pytest.fixture
 def job(shm: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
-    ask, parse = Elsewhere.ask, reader.described_tree
+    ask, parse = RemoteCopies.ask, reader.parse_description
 
-    def asked(elsewhere: Elsewhere, pieces: Any) -> Any:
+    def asked(elsewhere: RemoteCopies, pieces: Any) -> Any:
         made.senders.update(rank for rank, *wanted in pieces if tuple(wanted) not in (DESCRIPTION, SUMMARY))
         return ask(elsewhere, pieces)
 
-    monkeypatch.setattr(Elsewhere, "ask", asked)
-    monkeypatch.setattr(reader, "described_tree", lambda text, holder: (made.described.append(len(text)), parse(text, holder))[1])
+    monkeypatch.setattr(RemoteCopies, "ask", asked)
+    monkeypatch.setattr(reader, "parse_description", lambda text, holder: (made.described.append(len(text)), parse(text, holder))[1])
     with contextlib.ExitStack() as stack:
         yield (made := Job(shm, stack))
 
 
-def cut(box: Box, array: Any = WHOLE) -> Any:
+def cut(box: ShardBox, array: Any = WHOLE) -> Any:
     return array[tuple(slice(start, start + length) for start, length in zip(box.offset, box.shape, strict=True))]
 
 
-def shard(*boxes: Box, array: Any = WHOLE) -> dict[str, Any]:
+def shard(*boxes: ShardBox, array: Any = WHOLE) -> dict[str, Any]:
     return {SHARDED: list(array.shape), "placements": [], "pieces": [[list(box.offset), cut(box, array)] for box in boxes]}
 
 
-def rows(rank: int, count: int) -> Box:
+def rows(rank: int, count: int) -> ShardBox:
     """Split as torch does, which may leave the last ranks empty."""
     size = -(-len(WHOLE) // count)
     start = min(rank * size, len(WHOLE))
-    return Box((start, 0), (min(size, len(WHOLE) - start), 6))
+    return ShardBox((start, 0), (min(size, len(WHOLE) - start), 6))
 
 
-def read(node: dict[str, Any], box: Box) -> Any:
-    with Reads() as reads:
+def read(node: dict[str, Any], box: ShardBox) -> Any:
+    with ReadBatch() as reads:
         return read_box(reads, node, box, np.full(box.shape, -1, np.int32))
 
 
-def usual(rank: int, count: int = OLD) -> OwnState:
+def usual(rank: int, count: int = OLD) -> RankLocalState:
     parts = {"w": shard(rows(rank, count)), "step": np.full(3, 5.0), "lr": 0.1, "draw": 7}
-    return OwnState(parts, {"python": rank, "numpy": np.ones(2)})
+    return RankLocalState(parts, {"python": rank, "numpy": np.ones(2)})
 
 
 @pytest.mark.parametrize("count", [6, 48])
@@ -98,25 +98,25 @@ def test_a_new_rank_reads_two_descriptions_however_many_ranks_saved(job: Job, co
         own = job.resume(rank, count // 2).own
         assert np.array_equal(read(own.parts["w"], rows(rank, count // 2)), cut(rows(rank, count // 2)))
         assert (len(job.described), job.senders) == (2, {2 * rank, 2 * rank + 1})
-        assert (loaded(own.parts["step"]).tolist(), own.random["python"]) == ([5.0] * 3, rank)
+        assert (load_tree(own.parts["step"]).tolist(), own.random["python"]) == ([5.0] * 3, rank)
         assert job.senders == {rank, 2 * rank, 2 * rank + 1}  # not rank 0, whose node would have to serve all
 
 
-LAYOUTS: dict[str, Callable[[int], list[Box]]] = {
+LAYOUTS: dict[str, Callable[[int], list[ShardBox]]] = {
     "some ranks are empty": lambda rank: [rows(rank, 20)],
     "reversed": lambda rank: [rows(OLD - 1 - rank, OLD)],
-    "two dimensions": lambda rank: [Box((rank // 3 * 12, rank % 3 * 2), (12, 2))],
+    "two dimensions": lambda rank: [ShardBox((rank // 3 * 12, rank % 3 * 2), (12, 2))],
     "replicas": lambda rank: [rows(rank % 4, 4)],
-    "uneven": lambda rank: [Box((rank**2 // 6, 0), ((rank + 1) ** 2 // 6 - rank**2 // 6, 6))],
+    "uneven": lambda rank: [ShardBox((rank**2 // 6, 0), ((rank + 1) ** 2 // 6 - rank**2 // 6, 6))],
     "none, one or two pieces": lambda rank: [rows(rank // 3 * 3 + i, OLD) for i in ([], [0], [1, 2])[rank % 3]],
-    "one rank has it all": lambda rank: [whole(WHOLE.shape)] * (rank == ODD),
+    "one rank has it all": lambda rank: [whole_box(WHOLE.shape)] * (rank == ODD),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_any_layout_is_found_beside_another_of_the_same_shape(job: Job, layout: str) -> None:
-    job.save(OLD, lambda rank: OwnState({"a": shard(rows(rank, OLD), array=-WHOLE), "b": shard(*LAYOUTS[layout](rank))}))
+    job.save(OLD, lambda rank: RankLocalState({"a": shard(rows(rank, OLD), array=-WHOLE), "b": shard(*LAYOUTS[layout](rank))}))
     for rank in range(5):
         parts, box = job.resume(rank, 5).own.parts, rows(rank, 5)
         assert np.array_equal(read(parts["a"], box), -cut(box))
@@ -125,15 +125,15 @@ def test_any_layout_is_found_beside_another_of_the_same_shape(job: Job, layout: 
 
 
 def test_a_rank_reads_the_nearest_replica(job: Job) -> None:
-    job.save(OLD, lambda rank: OwnState({"w": shard(rows(rank % 2, 2))}))
+    job.save(OLD, lambda rank: RankLocalState({"w": shard(rows(rank % 2, 2))}))
     read(job.resume(9, 12).own.parts["w"], rows(0, 2))
     assert job.senders == {18}
 
 
 def test_rows_that_no_rank_has_are_an_error(job: Job) -> None:
-    job.save(OLD, lambda rank: OwnState({"w": shard(rows(rank - (rank == ODD), OLD))}))
+    job.save(OLD, lambda rank: RankLocalState({"w": shard(rows(rank - (rank == ODD), OLD))}))
     with pytest.raises(StateError, match=r"24 of 576 elements are missing in the saved shards, the first at \[68, 0\]"):
-        read(job.resume(0, 1).own.parts["w"], whole(WHOLE.shape))
+        read(job.resume(0, 1).own.parts["w"], whole_box(WHOLE.shape))
 
 
 @pytest.mark.parametrize(
@@ -144,12 +144,12 @@ def test_rows_that_no_rank_has_are_an_error(job: Job) -> None:
         (lambda own: own.parts.update(more=1), "at more differs"),
         (lambda own: own.parts.pop("w"), "at w differs"),
         (lambda own: own.parts.update(w=shard(rows(ODD, OLD), array=WHOLE[:80])), "arrays of different shapes"),
-        (lambda own: own.parts.update(w=sharded(WHOLE.shape, [], None, WHOLE[:4])), "works only with the number of ranks"),
+        (lambda own: own.parts.update(w=make_sharded_node(WHOLE.shape, [], None, WHOLE[:4])), "works only with the number of ranks"),
         (lambda own: own.window.update(unsynced=["w"]), "whose gradients belong to 24 ranks"),
         (lambda own: own.unknown.update(later=1), "at later cannot be used"),
     ],
 )
-def test_one_rank_that_differs_is_found(job: Job, change: Callable[[OwnState], Any], words: str) -> None:
+def test_one_rank_that_differs_is_found(job: Job, change: Callable[[RankLocalState], Any], words: str) -> None:
     owns = [usual(rank) for rank in range(OLD)]
     change(owns[ODD])
     job.save(OLD, owns.__getitem__)
@@ -161,13 +161,13 @@ def test_one_rank_that_differs_is_found(job: Job, change: Callable[[OwnState], A
 
 @pytest.mark.slow
 def test_an_array_without_a_digest_is_still_compared(job: Job) -> None:
-    job.save(OLD, lambda rank: OwnState({"pieces": {"x": np.full(2, rank == ODD)}}))
+    job.save(OLD, lambda rank: RankLocalState({"pieces": {"x": np.full(2, rank == ODD)}}))
     with pytest.raises(StateError, match="at pieces/x differs"):
         job.resume(0, 2)
 
 
 def test_state_that_differs_on_all_ranks_is_refused_early(job: Job) -> None:
-    job.save(OLD, lambda rank: OwnState({"model": {f"layer{rank}": np.ones(2)}}))
+    job.save(OLD, lambda rank: RankLocalState({"model": {f"layer{rank}": np.ones(2)}}))
     with pytest.raises(StateError, match="at model differs"):
         job.resume(5, 12)
     assert len(job.described) == 3
@@ -175,25 +175,25 @@ def test_state_that_differs_on_all_ranks_is_refused_early(job: Job) -> None:
 
 @pytest.mark.parametrize(("odd", "reseed"), [(None, ("python",)), (ODD, ("draw", "python", "numpy"))])
 def test_generators_count_as_equal_only_if_all_ranks_agree(job: Job, odd: int | None, reseed: tuple[str, ...]) -> None:
-    job.save(OLD, lambda rank: OwnState({"draw": rank == odd}, {"python": rank, "numpy": np.full(2, rank == odd)}))
+    job.save(OLD, lambda rank: RankLocalState({"draw": rank == odd}, {"python": rank, "numpy": np.full(2, rank == odd)}))
     stage = job.resume(OLD + 2, 30)
     assert (stage.reseed, stage.own.random["python"]) == (reseed, 2)
 
 
 def test_buffers_come_from_rank_0_and_scattered_values_from_their_ranks(job: Job) -> None:
-    def own(rank: int) -> OwnState:
+    def own(rank: int) -> RankLocalState:
         held = {rank: np.full(2, rank)} if rank % 3 == 2 else {}
-        return OwnState({"model": {"mean": np.full(1, rank)}, "zero": {SCATTERED: held}}, lead=["model"])
+        return RankLocalState({"model": {"mean": np.full(1, rank)}, "zero": {SCATTERED: held}}, lead=["model"])
 
     job.save(OLD, own)
-    parts = loaded(job.resume(7, 12).own.parts)
+    parts = load_tree(job.resume(7, 12).own.parts)
     assert parts["model"]["mean"].tolist() == [0]
     assert {key: value.tolist() for key, value in parts["zero"][SCATTERED].items()} == {rank: [rank] * 2 for rank in range(2, OLD, 3)}
     assert len(job.described) <= 3 + OLD // 3
 
 
 def test_an_earlier_stage_keeps_all_its_pieces(job: Job) -> None:
-    job.save(OLD, lambda rank: OwnState({"w": shard(rows(OLD - 1 - rank, OLD), array=-WHOLE)}), usual)
+    job.save(OLD, lambda rank: RankLocalState({"w": shard(rows(OLD - 1 - rank, OLD), array=-WHOLE)}), usual)
     earlier = job.resume(3, 12, stage=0).loaded().own.parts["w"]
     assert type(earlier["pieces"]) is list  # so that the next snapshot can save it
-    assert np.array_equal(read(earlier, whole(WHOLE.shape)), -WHOLE)
+    assert np.array_equal(read(earlier, whole_box(WHOLE.shape)), -WHOLE)

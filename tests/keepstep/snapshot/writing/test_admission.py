@@ -13,14 +13,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from keepstep.frameworks.plain import Plain
-from keepstep.protocol.notes import leave_note, notes
-from keepstep.protocol.rank_config import RankPosition, RestoreFrom, read_environment
+from keepstep.frameworks.plain import PlainAdapter
+from keepstep.protocol.notes import leave_note, read_notes
+from keepstep.protocol.rank_config import RankPosition, RestoreConfig, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
 from keepstep.run import Run
-from keepstep.snapshot.formats.slots import holdings, pinned_steps, slot_path, unpin
-from keepstep.snapshot.writing.admission import NoRoomForSnapshots, slots_that_fit
+from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps, slot_path, unpin_snapshots
+from keepstep.snapshot.writing.admission import NoRoomForSnapshots, count_fitting_slots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.system import cgroups, free_memory
 
@@ -42,7 +42,7 @@ def leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Leave:
 
 
 def steps(shm: Path) -> list[int]:
-    return sorted(h.step for h in holdings(shm, [0], verify=True) if h.valid)
+    return sorted(h.step for h in list_snapshots(shm, [0], verify=True) if h.valid)
 
 
 def write(writer: SnapshotWriter, step: int, pin: bool = False, state: Any = STATE) -> bool:
@@ -51,9 +51,9 @@ def write(writer: SnapshotWriter, step: int, pin: bool = False, state: Any = STA
 
 def test_room_is_asked_for_all_ranks_of_the_node_and_counts_what_they_hold(shm: Path, leave: Leave) -> None:
     leave(6)
-    assert [slots_that_fit(shm, SLOT, ranks) for ranks in (1, 2, 3, 7)] == [3, 3, 2, 0]
+    assert [count_fitting_slots(shm, SLOT, ranks) for ranks in (1, 2, 3, 7)] == [3, 3, 2, 0]
     slot_path(shm, 5, 0).write_bytes(bytes(SLOT))
-    assert [slots_that_fit(shm, SLOT, ranks) for ranks in (2, 3, 7)] == [3, 2, 1]
+    assert [count_fitting_slots(shm, SLOT, ranks) for ranks in (2, 3, 7)] == [3, 2, 1]
 
 
 def test_a_slot_that_another_rank_is_still_allocating_counts_as_held(shm: Path, leave: Leave) -> None:
@@ -61,13 +61,13 @@ def test_a_slot_that_another_rank_is_still_allocating_counts_as_held(shm: Path, 
     with slot_path(shm, 1, 0).open("wb") as slot:
         assert ctypes.CDLL(None).fallocate(slot.fileno(), KEEP_SIZE, ctypes.c_long(0), ctypes.c_long(SLOT)) == 0
     leave(1.5)
-    assert slots_that_fit(shm, SLOT, 2) == 1
+    assert count_fitting_slots(shm, SLOT, 2) == 1
 
 
 def test_a_slot_that_another_rank_has_just_dropped_is_no_error(shm: Path, leave: Leave) -> None:
     slot_path(shm, 1, 0).symlink_to("gone")  # listed, but not there
     leave(2)
-    assert slots_that_fit(shm, SLOT, 2) == 1
+    assert count_fitting_slots(shm, SLOT, 2) == 1
 
 
 def test_files_in_the_cache_make_room_for_the_first_slot(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,7 +78,7 @@ def test_files_in_the_cache_make_room_for_the_first_slot(shm: Path, tmp_path: Pa
         (folder / "memory.max").write_text(f"{10 * SLOT}\n")
         (folder / "memory.current").write_text(f"{10 * SLOT}\n")
         (folder / "memory.stat").write_text(f"inactive_file 0\nactive_file {8 * SLOT}\n")
-    assert [slots_that_fit(shm, SLOT, ranks) for ranks in (1, 8)] == [1, 0]
+    assert [count_fitting_slots(shm, SLOT, ranks) for ranks in (1, 8)] == [1, 0]
 
 
 def test_with_two_slots_a_pinned_one_pauses_snapshots(shm: Path, leave: Leave) -> None:
@@ -86,10 +86,10 @@ def test_with_two_slots_a_pinned_one_pauses_snapshots(shm: Path, leave: Leave) -
     writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
     assert [write(writer, 1), write(writer, 2, pin=True), write(writer, 3)] == [True, True, True]
     assert writer.limit == 2
-    assert not writer.takes(4, pin=True)
+    assert not writer.accepts_snapshot(4, pin=True)
     assert not write(writer, 4)
     assert steps(shm) == [2, 3]
-    unpin(shm, [0], 2)
+    unpin_snapshots(shm, [0], 2)
     assert write(writer, 5)
     assert steps(shm) == [3, 5]
     assert not slot_path(shm, 0, 2).exists()
@@ -110,7 +110,7 @@ def test_with_one_slot_it_serves_checkpoints_only(shm: Path, leave: Leave) -> No
     writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
     assert [write(writer, step, pin=step in (3, 4, 5)) for step in range(1, 7)] == [True, False, True, False, False, False]
     assert pinned_steps(shm, [0]) == {0: 3}
-    unpin(shm, [0], 3)
+    unpin_snapshots(shm, [0], 3)
     assert write(writer, 7, pin=True)
     assert steps(shm) == [7]
 
@@ -131,7 +131,7 @@ def test_a_state_that_grows_gives_back_what_does_not_fit_any_more(shm: Path, lea
 
 def run(shm: Path, **variables: str) -> Run:
     StatusPage.create(shm / "board-0", 0, 0)
-    found = Run(read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"} | variables), Plain())
+    found = Run(read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"} | variables), PlainAdapter())
     found.restore(state=STATE)
     return found
 
@@ -148,11 +148,11 @@ def test_low_memory_is_reported_once_and_training_continues(
     assert error.count("keepstep: ") == 1
     assert words in error
     assert "Enlarge shared memory" in error
-    reported = notes(shm, frozenset())
+    reported = read_notes(shm, frozenset())
     ((rank, reason, text),) = reported.values()
     assert (rank, reason) == (0, EventReason.SNAPSHOTS_DEGRADED)
     assert f"keepstep: {text}\n" == error
-    assert notes(shm, frozenset(reported)) == {}
+    assert read_notes(shm, frozenset(reported)) == {}
     assert len(steps(shm)) == slots
 
 
@@ -191,7 +191,7 @@ def test_a_rank_keeps_the_slot_that_it_has_when_memory_fills_up(shm: Path, leave
 def test_the_restored_checkpoint_may_take_the_room_until_the_agent_frees_it(shm: Path, leave: Leave) -> None:
     training = run(shm)
     snapshots = training._session.snapshots
-    snapshots._environment = replace(snapshots._environment, restore=RestoreFrom(0, "storage", "staged-0", None))
+    snapshots._environment = replace(snapshots._environment, restore=RestoreConfig(0, "storage", "staged-0", None))
     (shm / "staged-0").mkdir()
     leave(0.5)
     training.step()
@@ -215,7 +215,7 @@ def test_with_one_slot_the_last_step_still_becomes_the_final_checkpoint(shm: Pat
         training.step()
         if step == 3:
             assert pinned_steps(shm, [0]) == {0: 3}
-            unpin(shm, [0], 3)
+            unpin_snapshots(shm, [0], 3)
     training._session.finish()
     assert pinned_steps(shm, [0]) == {0: 5}
     assert steps(shm) == [5]
@@ -224,5 +224,5 @@ def test_with_one_slot_the_last_step_still_becomes_the_final_checkpoint(shm: Pat
 def test_two_ranks_report_it_once(shm: Path) -> None:
     for rank, key, text in ((1, "2", "first"), (0, "2", "second"), (0, "a name / with ünusual letters", "third")):
         leave_note(shm, rank, EventReason.SNAPSHOTS_DEGRADED, key, text)
-    assert sorted(notes(shm, frozenset()).values()) == [(0, "SnapshotsDegraded", "third"), (1, "SnapshotsDegraded", "first")]
+    assert sorted(read_notes(shm, frozenset()).values()) == [(0, "SnapshotsDegraded", "third"), (1, "SnapshotsDegraded", "first")]
     assert len(list(shm.iterdir())) == 2

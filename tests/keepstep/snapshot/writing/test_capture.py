@@ -19,27 +19,27 @@ from hypothesis import strategies as st
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from keepstep.diagnostics.snapshot_coverage import Saved
-from keepstep.frameworks.pytorch.adapter import Torch
+from keepstep.diagnostics.snapshot_coverage import SavedStateIndex
+from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.frameworks.pytorch.state.modules import module_state
-from keepstep.frameworks.pytorch.state.sharded import node_of
+from keepstep.frameworks.pytorch.state.sharded import tensor_to_node
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.rank.reporting.fingerprints import fingerprints
+from keepstep.rank.reporting.fingerprints import fingerprint_state
 from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.layout import LARGE, lay_out
-from keepstep.snapshot.formats.slots import holdings
-from keepstep.snapshot.transfer.frozen_arrays import Frozen
-from keepstep.snapshot.transfer.host_copy import Copier
-from keepstep.snapshot.writing.outline import Outline
+from keepstep.snapshot.formats.layout import LARGE, plan_layout
+from keepstep.snapshot.formats.slots import list_snapshots
+from keepstep.snapshot.transfer.frozen_arrays import FrozenArrayDetector
+from keepstep.snapshot.transfer.host_copy import ArrayCopier
+from keepstep.snapshot.writing.outline import TreeOutline
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.state.tree import StateError, fill, flatten, materialize, scalars_json, spec_of, unflatten
+from keepstep.state.tree import StateError, describe_leaf, encode_scalars, fill_skeleton, flatten_tree, materialize_array, unflatten_tree
 from tests.keepstep.restored import locate, read_snapshot
 from tests.keepstep.snapshot.random_trees import keys, same, trees
 
 
-def outline(tree: Any) -> Outline:
-    skeleton, leaves = flatten(tree, "", [])
-    return Outline(skeleton, [leaf for _, leaf in leaves])
+def outline(tree: Any) -> TreeOutline:
+    skeleton, leaves = flatten_tree(tree, "", [])
+    return TreeOutline(skeleton, [leaf for _, leaf in leaves])
 
 
 def mutate(draw: st.DrawFn, tree: Any) -> Any:
@@ -70,19 +70,19 @@ def test_an_outline_reads_what_flatten_would_or_nothing(data: st.DataObject) -> 
     first = data.draw(trees)
     second = data.draw(st.composite(mutate)(first)) if data.draw(st.booleans()) else copy.deepcopy(first)
     scalars: list[Any] = []
-    skeleton, leaves = flatten(second, "", scalars)
+    skeleton, leaves = flatten_tree(second, "", scalars)
     read = outline(first).read(second)
     if read is None:
-        known = flatten(first, "", [])
+        known = flatten_tree(first, "", [])
         assert (skeleton, [form(leaf) for _, leaf in leaves]) != (known[0], [form(leaf) for _, leaf in known[1]])
         return
     assert [id(array) for array in read[0]] == [id(leaf) for _, leaf in leaves]
-    assert same(unflatten(filled(flatten(first, "", [])[0], read[1]), read[0]), second)
-    assert same(unflatten(filled(skeleton, scalars), read[0]), second)
+    assert same(unflatten_tree(filled(flatten_tree(first, "", [])[0], read[1]), read[0]), second)
+    assert same(unflatten_tree(filled(skeleton, scalars), read[0]), second)
 
 
 def filled(skeleton: Any, scalars: list[Any]) -> Any:
-    return fill(json.loads(json.dumps(skeleton)), json.loads(scalars_json(scalars)))
+    return fill_skeleton(json.loads(json.dumps(skeleton)), json.loads(encode_scalars(scalars)))
 
 
 def form(array: Any) -> Any:
@@ -112,8 +112,8 @@ def test_trees_that_look_alike_have_other_outlines(before: Any, after: Any) -> N
 @given(trees)
 def test_scalars_are_put_back(tree: Any) -> None:
     scalars: list[Any] = []
-    skeleton, _ = flatten(tree, "", scalars)
-    assert filled(skeleton, scalars) == json.loads(json.dumps(flatten(tree)[0]))
+    skeleton, _ = flatten_tree(tree, "", scalars)
+    assert filled(skeleton, scalars) == json.loads(json.dumps(flatten_tree(tree)[0]))
 
 
 class Overrides(torch.nn.Linear):
@@ -206,7 +206,7 @@ class Training:
 
     def __init__(self, shm: Path) -> None:
         place = RankPosition(0, 1, 0, 1, 0)
-        self.shm, self.writer, self.framework = shm, SnapshotWriter(shm, place, 0), Torch(place, launched=False)
+        self.shm, self.writer, self.framework = shm, SnapshotWriter(shm, place, 0), TorchAdapter(place, launched=False)
         self.model = torch.nn.Sequential(torch.nn.Linear(4, 300), torch.nn.BatchNorm1d(300), torch.nn.Linear(300, 80))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.1)
         self.extra: Any = {"ema": [0.5, float("inf")], "note": None}
@@ -222,7 +222,7 @@ class Training:
         parts = {"model": self.model, "optimizer": self.optimizer, "extra": self.extra}
         shared, own = self.framework.capture(parts)
         self.writer.write(self.step, shared, own.tree(), pin=False)
-        assert all(h.valid for h in holdings(self.shm, [0], verify=True))
+        assert all(h.valid for h in list_snapshots(self.shm, [0], verify=True))
         found = read_snapshot(self.shm, 0, [0], self.step)
         model = found.shared["model"] | found.own["parts"]["model"]
         plain = {key: value.detach() for key, value in self.model.state_dict().items()}
@@ -292,7 +292,7 @@ def test_every_change_of_a_state_is_in_the_next_snapshot(shm: Path) -> None:
 
 def test_every_change_of_a_sharded_state_is_in_the_next_snapshot(shm: Path) -> None:
     place = RankPosition(0, 1, 0, 1, 0)
-    writer, framework = SnapshotWriter(shm, place, 0), Torch(place, launched=False)
+    writer, framework = SnapshotWriter(shm, place, 0), TorchAdapter(place, launched=False)
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
     fully_shard(model)
     optimizer, mesh = torch.optim.AdamW(model.parameters()), model[0].weight.device_mesh
@@ -329,13 +329,13 @@ def test_every_change_of_a_sharded_state_is_in_the_next_snapshot(shm: Path) -> N
         assert same(sorted(saved.items()), sorted(with_nodes(model.state_dict()).items()))
         assert same(found.shared["optimizer"], with_nodes(optimizer.state_dict()))
         if step == 0:  # the other readers of a captured state
-            assert Saved([shared]).shares_memory(entry["exp_avg"])
-            assert fingerprints(shared.items(), {}, []) == fingerprints(found.shared.items(), {}, [])
+            assert SavedStateIndex([shared]).shares_memory(entry["exp_avg"])
+            assert fingerprint_state(shared.items(), {}, []) == fingerprint_state(found.shared.items(), {}, [])
     framework.close()
 
 
 def with_nodes(tree: Any) -> Any:
-    return {key: with_nodes(value) for key, value in tree.items()} if isinstance(tree, dict) else node_of(tree)
+    return {key: with_nodes(value) for key, value in tree.items()} if isinstance(tree, dict) else tensor_to_node(tree)
 
 
 def test_what_can_no_longer_be_saved_is_named_in_a_later_snapshot_too(shm: Path) -> None:
@@ -375,10 +375,10 @@ ARRAYS: dict[str, Callable[[], Any]] = {
 
 def test_a_copy_has_every_byte_and_its_checksum() -> None:
     arrays = {name: make() for name, make in ARRAYS.items()}
-    specs = [spec_of(name, array) for name, array in arrays.items()]
-    layout = lay_out(specs)
+    specs = [describe_leaf(name, array) for name, array in arrays.items()]
+    layout = plan_layout(specs)
     memory, base = mmap.mmap(-1, layout.size + 300), 64
-    copier = Copier(memory, base, layout.size + 50, specs, layout, Frozen())  # with a rest that belongs to the image
+    copier = ArrayCopier(memory, base, layout.size + 50, specs, layout, FrozenArrayDetector())  # with a rest that belongs to the image
     for again in range(2):
         sums = copier.copy(list(arrays.values()))
         image = memory[base : base + layout.size + 50]
@@ -388,12 +388,12 @@ def test_a_copy_has_every_byte_and_its_checksum() -> None:
             expected = (
                 array.detach().contiguous() if spec.kind == "torch" else np.ascontiguousarray(array) if spec.kind == "numpy" else array
             )
-            assert same(materialize(spec, found[spec.path]), expected), spec.path
+            assert same(materialize_array(spec, found[spec.path]), expected), spec.path
         arrays = {name: array * 1 if again else array for name, array in arrays.items()}
 
 
 def test_parameters_that_ddp_ignores_and_their_optimizer_are_saved_per_rank() -> None:
-    framework = Torch(RankPosition(0, 1, 0, 1, 0), launched=False)
+    framework = TorchAdapter(RankPosition(0, 1, 0, 1, 0), launched=False)
     framework._alone = False
     net = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2), torch.nn.Linear(2, 2))
     torch.nn.parallel.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(net, ["0.weight"])

@@ -13,8 +13,8 @@ import torch
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.formats.blocks import BLOCK, SUM
 from keepstep.snapshot.formats.layout import LARGE
-from keepstep.snapshot.formats.slots import HEADER, holdings, open_slot, slot_path
-from keepstep.snapshot.transfer.fingerprint import WORDS, fingerprints
+from keepstep.snapshot.formats.slots import HEADER, list_snapshots, open_slot, slot_path
+from keepstep.snapshot.transfer.fingerprint import WORDS, fingerprint_tensors
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_snapshot
 
@@ -42,7 +42,7 @@ class Adapted:
             for i in range(LAYERS):
                 self.state[f"adapter{i}"] += 1
             assert self.writer.write(self.step, self.state, {}, pin=False)
-            assert {one.step: one.valid for one in holdings(self.shm, [0], verify=True)}[self.step]
+            assert {one.step: one.valid for one in list_snapshots(self.shm, [0], verify=True)}[self.step]
             saved = read_snapshot(self.shm, 0, [0], self.step).shared
             assert all(torch.equal(saved[name], value) for name, value in self.state.items())
         return self.writer.bytes_written
@@ -117,7 +117,7 @@ def test_a_fingerprint_sees_every_bit_and_every_move() -> None:
     changed[4][[0, WORDS]] = original[[WORDS, 0]]
     changed[5][5] = -0.0
     original[5] = changed[0][5] = changed[1][5] = changed[2][5] = changed[3][5] = changed[4][5] = 0.0
-    found = fingerprints(dict(enumerate([*changed, original])))
+    found = fingerprint_tensors(dict(enumerate([*changed, original])))
     assert (found[0], len(set(found.values()))) == (found[6], 6)
     odd = {0: torch.ones(7, dtype=torch.bfloat16), 1: torch.ones(9, dtype=torch.bool)[1:], 2: torch.ones(3, 4).T, 3: torch.ones(8)[::2]}
-    assert set(fingerprints(odd)) == {0, 1, 2}
+    assert set(fingerprint_tensors(odd)) == {0, 1, 2}

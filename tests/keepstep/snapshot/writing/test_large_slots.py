@@ -11,13 +11,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from keepstep.frameworks.plain import Plain
+from keepstep.frameworks.plain import PlainAdapter
 from keepstep.protocol.rank_config import read_environment
-from keepstep.protocol.round_files import RoundFiles, Verdict
+from keepstep.protocol.round_files import RoundFiles, RoundVerdict
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.stages.handover import Handover
+from keepstep.rank.stages.handover import StageHandover
 from keepstep.run import Run
-from keepstep.snapshot.formats.slots import holdings, pinned_steps, unpin
+from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps, unpin_snapshots
 
 
 class Rank:
@@ -26,8 +26,10 @@ class Rank:
     def __init__(self, shm: Path) -> None:
         StatusPage.create(shm / "board-0", 0, 0)
         self.shm, self.files = shm, RoundFiles(shm)
-        self.files.publish(Verdict())
-        self.run = Run(read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_EVERY_STEPS": "10"}), Plain())
+        self.files.publish(RoundVerdict())
+        self.run = Run(
+            read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_EVERY_STEPS": "10"}), PlainAdapter()
+        )
         self.run.restore(state={"w": np.zeros(1000)})
         assert self.run._session.snapshots.writer is not None
         self.writer = self.run._session.snapshots.writer
@@ -37,11 +39,11 @@ class Rank:
         while self.run.steps < last:
             self.run.step()
             if safe and self.writer.newest == (step := self.run.steps):
-                self.files.publish(Verdict(step, step, step + 1))
+                self.files.publish(RoundVerdict(step, step, step + 1))
         return self.steps()
 
     def steps(self) -> list[int]:
-        return sorted(held.step for held in holdings(self.shm, [0], verify=True) if held.valid)
+        return sorted(held.step for held in list_snapshots(self.shm, [0], verify=True) if held.valid)
 
     def slots(self) -> int:
         self.writer.close()
@@ -56,7 +58,7 @@ def rank(shm: Path) -> Iterator[Rank]:
 
 def test_each_step_gets_a_snapshot_during_the_first_round(rank: Rank) -> None:
     assert [rank.train_to(step, safe=False) for step in range(1, 5)] == [[1], [1, 2], [1, 3], [1, 4]]
-    rank.files.publish(Verdict(1, 1, 5))
+    rank.files.publish(RoundVerdict(1, 1, 5))
     assert (rank.train_to(7, safe=False), rank.slots()) == ([1, 5], 2)
 
 
@@ -67,7 +69,7 @@ def test_a_third_slot_exists_only_around_a_checkpoint(rank: Rank) -> None:
         counts.append(rank.slots())
         if step == 13:
             assert rank.steps() == [10, 12, 13]
-            unpin(rank.shm, [0], 10)
+            unpin_snapshots(rank.shm, [0], 10)
     assert counts == [2] * 6 + [3] * 6 + [2] * 2
 
 
@@ -86,7 +88,7 @@ def test_checkpoints_are_taken_during_a_long_round(rank: Rank) -> None:
     for step in (10, 20, 30):
         assert rank.train_to(step, safe=False) == [3, 4, step]
         assert pinned_steps(rank.shm, [0]) == {0: step}
-        unpin(rank.shm, [0], step)
+        unpin_snapshots(rank.shm, [0], step)
 
 
 def test_the_last_step_takes_the_safe_one_s_slot_only_once_all_ranks_have_a_newer_one(rank: Rank) -> None:
@@ -99,7 +101,7 @@ def test_the_last_step_takes_the_safe_one_s_slot_only_once_all_ranks_have_a_newe
         with pytest.raises(TimeoutError):
             finish.result(0.1)
         assert rank.steps() == [10, 11, 12]
-        rank.files.publish(Verdict(11, 12, 12))
+        rank.files.publish(RoundVerdict(11, 12, 12))
         finish.result()
     assert rank.steps() == [10, 12, 14]
 
@@ -115,7 +117,7 @@ def test_the_final_state_replaces_a_step_whose_round_never_ends(rank: Rank, monk
 
 def test_ranks_that_skipped_different_snapshots_hand_the_same_one_to_the_next_stage() -> None:
     store = pytest.importorskip("torch.distributed").HashStore()
-    ranks = [Handover(0, 0.0, snapshot=last, fallback=last, agreed=agreed) for last, agreed in ((8, 7), (9, 7), (7, 5))]
+    ranks = [StageHandover(0, 0.0, snapshot=last, fallback=last, agreed=agreed) for last, agreed in ((8, 7), (9, 7), (7, 5))]
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(lambda handover: handover.agree_on_snapshot(store, 3), ranks))
     assert [handover.snapshot for handover in ranks] == [7, 7, 7]

@@ -19,7 +19,7 @@ def test_a_frozen_holder_delays_a_job_only_once(tmp_path: Path, monkeypatch: pyt
     with memory_reclaim.listen_for_jobs():
         begun = time.monotonic()
         for _ in range(100):
-            memory_reclaim.reclaim(tmp_path, math.inf)
+            memory_reclaim.reclaim_memory(tmp_path, math.inf)
         assert 0.1 <= time.monotonic() - begun < 10.0
         with pytest.raises(OSError, match="are taken"):
             memory_reclaim.listen_for_jobs()

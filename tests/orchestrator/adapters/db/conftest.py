@@ -15,7 +15,7 @@ import pytest
 from sqlalchemy import Engine, create_engine, make_url, text
 
 from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.schema import upgrade
+from orchestrator.adapters.db.schema import upgrade_schema
 from orchestrator.adapters.db.store import SqlStore
 
 BACKENDS = ("sqlite", "postgresql")
@@ -49,7 +49,7 @@ class PostgresServer:
         """Return the name of a migrated, empty database. Copying it is ten times faster than migrating."""
         url = self.new_database()
         engine = open_engine(url)
-        upgrade(engine)
+        upgrade_schema(engine)
         engine.dispose()
         return str(make_url(url).database)
 

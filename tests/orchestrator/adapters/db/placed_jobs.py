@@ -6,14 +6,14 @@ from dataclasses import replace
 from typing import Any
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.ledger.totals import Totals
-from orchestrator.core.model.entities import GroupView, World
+from orchestrator.core.ledger.totals import LedgerTotals
+from orchestrator.core.model.entities import ClusterView, GroupView
 from orchestrator.core.model.node_labels import RAY_GPU_TYPE
 from orchestrator.core.model.periods import HOUR
-from orchestrator.core.plan import plan
-from orchestrator.services.jobs.results.costs import Costs
+from orchestrator.core.plan import plan_jobs
+from orchestrator.services.jobs.results.costs import CostService
 from tests.orchestrator import make
 from tests.orchestrator.adapters.db.values import FENCE, submitted
 from tests.simulation.clock import SimClock
@@ -40,22 +40,22 @@ class Placed:
         store.add_job(job, submitted(job), None, "")
         self.look(0, make.ABSENT)
 
-    def look(self, after_s: float, view: GroupView) -> JobStep:
+    def look(self, after_s: float, view: GroupView) -> JobUpdate:
         job = self.store.job(self.id)
         key, attempts = (self.id, job.attempt), {attempt.job_id: attempt for attempt in self.store.attempts(self.id)}
-        decided = plan(World((job,), attempts, {key: view}, NODES, removed=frozenset([key])), START + after_s, make.ROOTS)
+        decided = plan_jobs(ClusterView((job,), attempts, {key: view}, NODES, removed=frozenset([key])), START + after_s, make.ROOTS)
         assert not decided.broken
         self.store.save_step(decided.steps[0], self.fence)
         return decided.steps[0]
 
-    def report(self, timesheet: Timesheet, news: bool = True, **more: Any) -> JobStep:
+    def report(self, timesheet: Timesheet, news: bool = True, **more: Any) -> JobUpdate:
         self.version += news
         view = make.seen(version=self.version, timesheet=timesheet, **more)
         after_s = timesheet.opened_at - START + timesheet.age_s
         return self.look(after_s, replace(view, watched_s=after_s))
 
-    def costs(self, *prices: Price) -> Costs:
-        return Costs(self.store, SimClock(), prices)
+    def costs(self, *prices: Price) -> CostService:
+        return CostService(self.store, SimClock(), prices)
 
-    def totals(self, *prices: Price) -> Totals:
-        return self.costs(*prices).of_jobs([self.id])[self.id]
+    def totals(self, *prices: Price) -> LedgerTotals:
+        return self.costs(*prices).sum_by_job([self.id])[self.id]

@@ -15,26 +15,26 @@ from sqlalchemy import Engine, select, text
 
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
-from orchestrator.adapters.db.engine import reading, writing
-from orchestrator.adapters.db.repositories.leases import SqlLeases, only_server
-from orchestrator.adapters.db.repositories.notifications import add_notices
+from orchestrator.adapters.db.engine import read_transaction, write_transaction
+from orchestrator.adapters.db.repositories.leases import SqlLeases, lock_sqlite_file
+from orchestrator.adapters.db.repositories.notifications import add_notifications
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import EVENTS, LEASES, META, METADATA
 from orchestrator.adapters.storage.location_check import require_home
-from orchestrator.backups import back_up, restore
+from orchestrator.backups import back_up_database, restore_database
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import AttemptState, Desired, JobState
-from orchestrator.core.notifications.messages import Notice
-from orchestrator.core.notifications.receivers import Target
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.notifications.messages import Notification
+from orchestrator.core.notifications.receivers import NotificationReceiver
 from orchestrator.errors import Unavailable
-from orchestrator.settings import Settings
+from orchestrator.settings import ServerSettings
 from tests.orchestrator.adapters.db.values import FENCE, full_step, job_id, new_job, submitted
-from workers.storage.owner import FolderOwner, claim
+from workers.storage.owner import FolderOwner, claim_ownership
 
 
-def settings(folder: Path, url: str | None = None) -> Settings:
+def settings(folder: Path, url: str | None = None) -> ServerSettings:
     (folder / "state").mkdir(exist_ok=True)
-    return Settings(state_dir=folder / "state", database_url=url or "", storage=str(folder / "storage"))
+    return ServerSettings(state_dir=folder / "state", database_url=url or "", storage=str(folder / "storage"))
 
 
 def add(store: SqlStore, number: int, **fields: Any) -> Job:
@@ -44,7 +44,7 @@ def add(store: SqlStore, number: int, **fields: Any) -> Job:
 
 def rows(engine: Engine) -> dict[str, list[Any]]:
     """Return all rows that a restore must not change."""
-    with reading(engine) as connection:
+    with read_transaction(engine) as connection:
         tables = (table for table in METADATA.sorted_tables if table not in (LEASES, META))
         return {table.name: connection.execute(select(table).order_by(*table.primary_key)).all() for table in tables}  # type: ignore[misc]
 
@@ -55,7 +55,7 @@ def backup(sqlite_store: SqlStore, tmp_path: Path) -> Path:
     sqlite_store.save_step(full_step(add(sqlite_store, 1)), FENCE)
     require_home(sqlite_store, str(tmp_path / "storage"))
     (tmp_path / "storage/jobs" / job_id(1)).mkdir(parents=True)
-    back_up(settings(tmp_path, f"sqlite:///{tmp_path}/keepstep.db"), tmp_path / "backup.db")
+    back_up_database(settings(tmp_path, f"sqlite:///{tmp_path}/keepstep.db"), tmp_path / "backup.db")
     return tmp_path / "backup.db"
 
 
@@ -66,22 +66,22 @@ def test_every_row_comes_back_and_no_id_is_used_twice(
 ) -> None:
     store.save_step(replace(full_step(add(store, 1)), checkpoints=()), FENCE)
     (tmp_path / "storage/jobs" / job_id(1)).mkdir(parents=True)
-    store.outbox.add_target(Target("hook", "*", ("JobFailed",), "https", "sealed", 1.0))
-    with writing(engine) as connection:
-        add_notices(connection, [Notice(1.0, "JobFailed", "it waits")])
+    store.outbox.add_target(NotificationReceiver("hook", "*", ("JobFailed",), "https", "sealed", 1.0))
+    with write_transaction(engine) as connection:
+        add_notifications(connection, [Notification(1.0, "JobFailed", "it waits")])
     store.outbox.distribute(FENCE)
     deleted = add(store, 2)
     last_id = rows(engine)["events"][-1].id
     store.delete_job(deleted.id)
     installation = store.installation()
-    back_up(settings(tmp_path, url), file := tmp_path / "back up?.db")
+    back_up_database(settings(tmp_path, url), file := tmp_path / "back up?.db")
     assert file.stat().st_mode & 0o777 == 0o600
     target = settings(tmp_path, request.getfixturevalue("postgres").new_database() if into == "postgresql" else None)
     before = file.read_bytes()
-    assert restore(target, file, force=False)[0].continuing == [job_id(1)]
+    assert restore_database(target, file, force=False)[0].continuing == [job_id(1)]
     assert file.read_bytes() == before
-    assert maintenance.drift(target) == []
-    with maintenance.database(target.database_url) as restored:
+    assert maintenance.find_database_drift(target) == []
+    with maintenance.open_database(target.database_url) as restored:
         assert rows(restored) == rows(engine)
         assert SqlStore(restored).installation() == installation
         add(SqlStore(restored), 3)
@@ -102,7 +102,7 @@ def test_a_backup_beside_a_writer_holds_one_moment(url: str, store: SqlStore, tm
     (writer := threading.Thread(target=submit)).start()
     try:
         for number in range(3):
-            back_up(settings(tmp_path, url), tmp_path / f"{number}.db")
+            back_up_database(settings(tmp_path, url), tmp_path / f"{number}.db")
     finally:
         enough.set()
         writer.join()
@@ -114,21 +114,21 @@ def test_a_backup_beside_a_writer_holds_one_moment(url: str, store: SqlStore, tm
 @pytest.mark.parametrize(
     ("state", "desired", "then"),
     [
-        (JobState.RECOVERING, Desired.RUN, JobState.PENDING),
-        (JobState.SUSPENDED, Desired.SUSPEND, JobState.SUSPENDED),
-        (JobState.CANCELLING, Desired.CANCEL, JobState.CANCELLING),
+        (JobState.RECOVERING, DesiredJobState.RUN, JobState.PENDING),
+        (JobState.SUSPENDED, DesiredJobState.SUSPEND, JobState.SUSPENDED),
+        (JobState.CANCELLING, DesiredJobState.CANCEL, JobState.CANCELLING),
     ],
 )
 def test_a_job_goes_on_after_the_attempts_that_it_had_since_the_backup(
-    backup: Path, tmp_path: Path, state: JobState, desired: Desired, then: JobState
+    backup: Path, tmp_path: Path, state: JobState, desired: DesiredJobState, then: JobState
 ) -> None:
     with closing(sqlite3.connect(backup)) as copy, copy:
         copy.execute("UPDATE jobs SET state = ?, desired = ?", (state, desired))
-    claim(str(tmp_path / "storage/jobs" / job_id(1)), FolderOwner(job_id(1), 5, 9))
-    claim(str(tmp_path / "storage/jobs" / job_id(2)), FolderOwner(job_id(2), 1, 0))
-    done, _ = restore(target := settings(tmp_path), backup, force=False)
-    assert (done.continuing, done.unknown) == ([job_id(1)] * (desired is Desired.RUN), [job_id(2)])
-    with maintenance.database(target.database_url) as engine:
+    claim_ownership(str(tmp_path / "storage/jobs" / job_id(1)), FolderOwner(job_id(1), 5, 9))
+    claim_ownership(str(tmp_path / "storage/jobs" / job_id(2)), FolderOwner(job_id(2), 1, 0))
+    done, _ = restore_database(target := settings(tmp_path), backup, force=False)
+    assert (done.continuing, done.unknown) == ([job_id(1)] * (desired is DesiredJobState.RUN), [job_id(2)])
+    with maintenance.open_database(target.database_url) as engine:
         (job,), attempts = SqlStore(engine).open_jobs()
         assert (job.state, job.attempt, job.generation, len(job.failures)) == (then, 5, 9, 2)
         assert attempts[job.id].number == 5
@@ -138,41 +138,41 @@ def test_a_job_goes_on_after_the_attempts_that_it_had_since_the_backup(
 @pytest.mark.slow
 def test_a_job_that_was_deleted_since_does_not_train_again(backup: Path, tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "storage/jobs" / job_id(1))
-    done, _ = restore(target := settings(tmp_path), backup, force=False)
+    done, _ = restore_database(target := settings(tmp_path), backup, force=False)
     assert (done.continuing, done.missing) == ([], [job_id(1)])
-    with maintenance.database(target.database_url) as engine:
-        assert SqlStore(engine).open_jobs()[0][0].desired is Desired.SUSPEND
+    with maintenance.open_database(target.database_url) as engine:
+        assert SqlStore(engine).open_jobs()[0][0].desired is DesiredJobState.SUSPEND
 
 
 def test_an_attempt_that_ran_at_the_backup_ends_at_no_cost(backup: Path, tmp_path: Path) -> None:
     with closing(sqlite3.connect(backup)) as copy, copy:
         copy.execute("UPDATE attempts SET state = 'ACTIVE'")
-    restore(target := settings(tmp_path), backup, force=False)
-    with maintenance.database(target.database_url) as engine:
+    restore_database(target := settings(tmp_path), backup, force=False)
+    with maintenance.open_database(target.database_url) as engine:
         assert SqlStore(engine).open_jobs()[1][job_id(1)].reason == "TakenDown"
 
 
 def test_a_database_behind_a_link_stays_there(backup: Path, tmp_path: Path) -> None:
     (target := settings(tmp_path)).state_dir.joinpath("keepstep.db").symlink_to(real := tmp_path / "real.db")
     real.write_text("old")
-    assert Path(str(restore(target, backup, force=True)[1]), "real.db").read_text() == "old"
+    assert Path(str(restore_database(target, backup, force=True)[1]), "real.db").read_text() == "old"
     assert (target.state_dir / "keepstep.db").resolve() == real
 
 
 @pytest.mark.parametrize("wrong", ["nonsense", "postgresql://a@h:xx/x", "sqlite://"])
 def test_a_wrong_url_is_named(backup: Path, tmp_path: Path, wrong: str) -> None:
     with pytest.raises(SettingsError, match="database_url"):
-        restore(settings(tmp_path, wrong), backup, force=True)
+        restore_database(settings(tmp_path, wrong), backup, force=True)
 
 
 @pytest.mark.slow
 def test_the_next_leader_outranks_all_servers_since_the_backup_and_keeps_to_the_cluster(sqlite_store: SqlStore, tmp_path: Path) -> None:
     source = settings(tmp_path, f"sqlite:///{tmp_path}/keepstep.db")
-    with maintenance.database(source.database_url) as engine:
+    with maintenance.open_database(source.database_url) as engine:
         taken = SqlLeases(engine).take(SqlLeases(engine).lease(), "a server", "a cluster")
-    back_up(source, tmp_path / "backup.db")
-    restore(target := settings(tmp_path), tmp_path / "backup.db", force=False)
-    with maintenance.database(target.database_url) as engine:
+    back_up_database(source, tmp_path / "backup.db")
+    restore_database(target := settings(tmp_path), tmp_path / "backup.db", force=False)
+    with maintenance.open_database(target.database_url) as engine:
         lease = SqlLeases(engine).lease()
     assert replace(lease, fence=1, holder="a server") == taken
     assert (lease.holder, lease.fence > 10**9) == (None, True)
@@ -183,12 +183,12 @@ def test_a_damaged_sqlite_database_is_replaced_only_with_force_and_kept(backup: 
     for name in ("keepstep.db", "keepstep.db-wal"):
         (target.state_dir / name).write_text(f"the remains of {name}")
     with pytest.raises(SettingsError, match="already exists; add --force"):
-        restore(target, backup, force=False)
-    with only_server(target.database_url), pytest.raises(SettingsError, match="stop it with `keepstep down`"):
-        restore(target, backup, force=True)
-    kept = Path(str(restore(target, backup, force=True)[1]))
+        restore_database(target, backup, force=False)
+    with lock_sqlite_file(target.database_url), pytest.raises(SettingsError, match="stop it with `keepstep down`"):
+        restore_database(target, backup, force=True)
+    kept = Path(str(restore_database(target, backup, force=True)[1]))
     assert sorted(file.read_text() for file in kept.iterdir()) == ["the remains of keepstep.db", "the remains of keepstep.db-wal"]
-    assert maintenance.drift(target) == []
+    assert maintenance.find_database_drift(target) == []
 
 
 @pytest.mark.parametrize("backend", ["postgresql"])
@@ -196,7 +196,7 @@ def test_tables_in_postgresql_are_never_overwritten(url: str, engine: Engine, st
     add(store, 7)
     before = rows(engine)
     with pytest.raises(SettingsError, match="create an empty database"):
-        restore(settings(tmp_path, url), backup, force=True)
+        restore_database(settings(tmp_path, url), backup, force=True)
     assert rows(engine) == before
 
 
@@ -214,7 +214,7 @@ def test_a_bad_file_changes_nothing(backup: Path, tmp_path: Path, damage: Any, s
     (target.state_dir / "keepstep.db").write_text("the old database")
     backup.write_bytes(damage(backup.read_bytes()))
     with pytest.raises(SettingsError, match=said):
-        restore(target, backup, force=True)
+        restore_database(target, backup, force=True)
     assert (target.state_dir / "keepstep.db").read_text() == "the old database"
     assert sorted(file.name for file in target.state_dir.iterdir()) == ["keepstep.db", "keepstep.db.lock"]
 
@@ -223,7 +223,7 @@ def test_a_backup_of_a_newer_version_is_refused(backup: Path, tmp_path: Path) ->
     with closing(sqlite3.connect(backup)) as copy, copy:
         copy.execute("UPDATE alembic_version SET version_num = '9999'")
     with pytest.raises(SettingsError, match="install that version or a newer one"):
-        restore(settings(tmp_path), backup, force=False)
+        restore_database(settings(tmp_path), backup, force=False)
 
 
 @pytest.mark.slow
@@ -231,10 +231,10 @@ def test_nothing_is_restored_while_storage_cannot_be_read(backup: Path, tmp_path
     shutil.rmtree(tmp_path / "storage/jobs")
     (tmp_path / "storage/jobs").write_text("not a folder")
     with pytest.raises(Unavailable, match="nothing was restored"):
-        restore(target := settings(tmp_path), backup, force=False)
+        restore_database(target := settings(tmp_path), backup, force=False)
     shutil.rmtree(tmp_path / "storage")
     with pytest.raises(SettingsError, match="does not hold the files of this database's jobs"):
-        restore(target, backup, force=False)
+        restore_database(target, backup, force=False)
     assert not maintenance.database_exists(target)
 
 
@@ -242,15 +242,15 @@ def test_a_backup_that_fails_leaves_no_file_and_overwrites_none(url: str, engine
     (folder := tmp_path / "backups").mkdir()
     (folder / "older.db").write_text("older")
     with pytest.raises(SettingsError, match="already exists"):
-        back_up(settings(tmp_path, url), folder / "older.db")
+        back_up_database(settings(tmp_path, url), folder / "older.db")
     with pytest.raises(SettingsError, match=r"cannot write .*No such file"):
-        back_up(settings(tmp_path, url), folder / "missing/new.db")
+        back_up_database(settings(tmp_path, url), folder / "missing/new.db")
     with pytest.raises(SettingsError, match="no database found"):
-        back_up(settings(tmp_path), folder / "new.db")
-    with writing(engine) as connection:
+        back_up_database(settings(tmp_path), folder / "new.db")
+    with write_transaction(engine) as connection:
         connection.execute(text(f"DROP TABLE {EVENTS.name}"))
     with pytest.raises(Unavailable):
-        back_up(settings(tmp_path, url), folder / "new.db")
+        back_up_database(settings(tmp_path, url), folder / "new.db")
     assert [file.read_text() for file in folder.iterdir()] == ["older"]
 
 
@@ -260,6 +260,6 @@ def test_the_folder_of_one_job_cannot_prevent_a_restore(backup: Path, tmp_path: 
     folder = tmp_path / "storage/jobs" / job_id(1)
     (folder / "owner.json").write_text(f'{{"job_id": "{job_id(1)}", "attempt": {attempt}, "generation": 0}}')
     (folder / "checkpoints").symlink_to("/etc")
-    done, _ = restore(settings(tmp_path), backup, force=False)
+    done, _ = restore_database(settings(tmp_path), backup, force=False)
     assert done.continuing == [job_id(1)]
     assert "not a plain folder" in done.unreadable[job_id(1)]

@@ -11,13 +11,13 @@ import pytest
 from sqlalchemy import Engine, Table, update
 from sqlalchemy.exc import IntegrityError
 
-from orchestrator.adapters.db.engine import writing
+from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS
-from orchestrator.core.actions import JobStep
-from orchestrator.core.model.entities import Event, Job
-from orchestrator.core.model.states import AttemptState, Desired, JobState
-from orchestrator.errors import Conflict, Unreadable
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.entities import Job, JobEvent
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.errors import UnreadableRecordError, VersionConflictError
 from tests.orchestrator.adapters.db.values import FENCE, T0, checkpoint, full_step, incident, new_job, ordered, submitted
 from workers.contract.messages import Origin
 
@@ -34,8 +34,8 @@ def _history(store: SqlStore, job: Job) -> list[str]:
 
 
 def test_a_step_decided_on_an_old_version_is_refused_whole(store: SqlStore, job: Job) -> None:
-    asked = store.save_intent(ordered(job), Event(job.id, T0, "CancelRequested", "by the user"))
-    with pytest.raises(Conflict, match=f"{job.id} has changed since version 1"):
+    asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "CancelRequested", "by the user"))
+    with pytest.raises(VersionConflictError, match=f"{job.id} has changed since version 1"):
         store.save_step(full_step(job), FENCE)
     assert store.job(job.id) == asked
     assert (store.attempts(job.id), store.incidents(job.id, 5, None)[0], store.checkpoints(job.id, 5, None)[0]) == ([], [], [])
@@ -44,23 +44,23 @@ def test_a_step_decided_on_an_old_version_is_refused_whole(store: SqlStore, job:
 
 def test_intent_on_an_old_version_is_refused_whole(store: SqlStore, job: Job) -> None:
     saved = store.save_step(full_step(job), FENCE)
-    with pytest.raises(Conflict):
-        store.save_intent(ordered(job), Event(job.id, T0, "CancelRequested", "by the user"))
+    with pytest.raises(VersionConflictError):
+        store.save_intent(ordered(job), JobEvent(job.id, T0, "CancelRequested", "by the user"))
     assert store.job(job.id) == saved
     assert "CancelRequested" not in _history(store, job)
 
 
 def test_each_writer_writes_its_own_columns_only(store: SqlStore, job: Job) -> None:
     step = full_step(job)
-    saved = store.save_step(replace(step, job=replace(step.job, desired=Desired.CANCEL, name="other", created_at=0.0)), FENCE)
+    saved = store.save_step(replace(step, job=replace(step.job, desired=DesiredJobState.CANCEL, name="other", created_at=0.0)), FENCE)
     found = store.job(job.id)
     assert found is not None
-    assert (found.desired, found.name, found.created_at) == (Desired.RUN, job.name, job.created_at)
-    wished = replace(saved, desired=Desired.CANCEL, grace_s=1.0, state=JobState.SUCCEEDED)
-    store.save_intent(wished, Event(job.id, T0, "CancelRequested", "by the user"))
+    assert (found.desired, found.name, found.created_at) == (DesiredJobState.RUN, job.name, job.created_at)
+    wished = replace(saved, desired=DesiredJobState.CANCEL, grace_s=1.0, state=JobState.SUCCEEDED)
+    store.save_intent(wished, JobEvent(job.id, T0, "CancelRequested", "by the user"))
     found = store.job(job.id)
     assert found is not None
-    assert (found.desired, found.grace_s, found.state) == (Desired.CANCEL, 1.0, JobState.RECOVERING)
+    assert (found.desired, found.grace_s, found.state) == (DesiredJobState.CANCEL, 1.0, JobState.RECOVERING)
 
 
 def test_two_controllers_that_read_the_same_version_do_not_both_write(
@@ -71,7 +71,7 @@ def test_two_controllers_that_read_the_same_version_do_not_both_write(
     assert mine is not None
     assert theirs is not None
     store.save_step(full_step(mine), FENCE)
-    with pytest.raises(Conflict):
+    with pytest.raises(VersionConflictError):
         other.save_step(full_step(theirs), FENCE)
 
 
@@ -86,7 +86,7 @@ def test_a_write_that_fails_in_its_middle_leaves_nothing(store: SqlStore, job: J
 
 
 def test_nothing_is_written_for_a_step_that_changes_nothing(store: SqlStore, job: Job) -> None:
-    assert store.save_step(JobStep(job, None, changed=False), FENCE) == job
+    assert store.save_step(JobUpdate(job, None, changed=False), FENCE) == job
     assert store.job(job.id) == job
 
 
@@ -103,14 +103,14 @@ def test_a_report_that_comes_twice_changes_nothing(store: SqlStore, job: Job) ->
 
 def test_an_open_incident_is_updated_when_it_ends(store: SqlStore, job: Job) -> None:
     seen = incident(job, resumed_step=None, recovered_at=None, recovery_seconds=None)
-    at_first = store.save_step(JobStep(job, None, incidents=(seen, incident(job, generation=4))), FENCE)
-    store.save_step(JobStep(at_first, None, incidents=(incident(job),)), FENCE)
+    at_first = store.save_step(JobUpdate(job, None, incidents=(seen, incident(job, generation=4))), FENCE)
+    store.save_step(JobUpdate(at_first, None, incidents=(incident(job),)), FENCE)
     assert store.incidents(job.id, 5, None)[0] == [incident(job), incident(job, generation=4)]
 
 
 def test_the_same_incident_twice_in_one_step_is_one(store: SqlStore, job: Job) -> None:
     store.save_step(
-        JobStep(job, None, incidents=(incident(job, evidence="old"), incident(job)), checkpoints=(checkpoint(job, 1),) * 2), FENCE
+        JobUpdate(job, None, incidents=(incident(job, evidence="old"), incident(job)), checkpoints=(checkpoint(job, 1),) * 2), FENCE
     )
     assert store.incidents(job.id, 5, None)[0] == [incident(job)]
     assert [c.url for c in store.checkpoints(job.id, 5, None)[0]] == [checkpoint(job, 1).url]
@@ -119,9 +119,9 @@ def test_the_same_incident_twice_in_one_step_is_one(store: SqlStore, job: Job) -
 def test_pruned_checkpoints_go_and_others_stay(store: SqlStore, job: Job) -> None:
     other = new_job(2)
     store.add_job(other, submitted(other), None, "h")
-    store.save_step(JobStep(other, None, checkpoints=(checkpoint(other, 1),)), FENCE)
-    saved = store.save_step(JobStep(job, None, checkpoints=(checkpoint(job, 1), checkpoint(job, 2))), FENCE)
-    store.save_step(JobStep(saved, None, pruned=(checkpoint(job, 1).url, checkpoint(other, 1).url)), FENCE)
+    store.save_step(JobUpdate(other, None, checkpoints=(checkpoint(other, 1),)), FENCE)
+    saved = store.save_step(JobUpdate(job, None, checkpoints=(checkpoint(job, 1), checkpoint(job, 2))), FENCE)
+    store.save_step(JobUpdate(saved, None, pruned=(checkpoint(job, 1).url, checkpoint(other, 1).url)), FENCE)
     assert [c.url for c in store.checkpoints(job.id, 5, None)[0]] == [checkpoint(job, 2).url]
     assert [c.url for c in store.checkpoints(other.id, 5, None)[0]] == [checkpoint(other, 1).url]
 
@@ -138,7 +138,7 @@ def test_open_jobs_are_those_that_still_need_work(store: SqlStore) -> None:
         (jobs[3], JobState.RUNNING, AttemptState.ACTIVE),
     ):
         of_job = replace(attempt, job_id=job.id, state=attempt_state)
-        store.save_step(JobStep(replace(job, state=state, attempt=1), replace(of_job, number=1)), FENCE)
+        store.save_step(JobUpdate(replace(job, state=state, attempt=1), replace(of_job, number=1)), FENCE)
     found, attempts = store.open_jobs()
     assert [job.id for job in found] == [jobs[0].id, jobs[2].id, jobs[3].id]
     assert {job_id: attempt.state for job_id, attempt in attempts.items()} == {
@@ -150,7 +150,7 @@ def test_open_jobs_are_those_that_still_need_work(store: SqlStore) -> None:
 def spoil(engine: Engine, table: Table, job: Job, **columns: str) -> None:
     """Corrupt a row, as a newer version or a manual edit might."""
     owner = table.c.id if table is JOBS else table.c.job_id
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         connection.execute(update(table).where(owner == job.id).values(**columns))
 
 
@@ -165,7 +165,7 @@ def test_a_job_that_cannot_be_read_does_not_hide_the_others(engine: Engine, stor
     assert [[job.id for job in page] for page in (first, second)] == [[jobs[3].id], [jobs[1].id, jobs[0].id]]
     assert end is None
     assert {record.__dict__["job"] for record in caplog.records} == {jobs[2].id}
-    with pytest.raises(Unreadable, match=f"a record of job {jobs[2].id} in the table jobs cannot be read"):
+    with pytest.raises(UnreadableRecordError, match=f"a record of job {jobs[2].id} in the table jobs cannot be read"):
         store.job(jobs[2].name)
 
 
@@ -194,7 +194,7 @@ def test_a_history_is_shown_without_what_cannot_be_read(engine: Engine, store: S
     assert [attempt.number for attempt in store.attempts(job.id)] == [2]
     assert store.incidents(job.id, 5, None) == ([incident(job)], None)
     assert store.attempt(job.id, 2) == full_step(saved).attempt
-    with pytest.raises(Unreadable, match="in the table attempts"):
+    with pytest.raises(UnreadableRecordError, match="in the table attempts"):
         store.attempt(job.id, 1)
 
 
@@ -208,7 +208,7 @@ def test_events_and_checkpoints_are_shown_without_what_cannot_be_read(sqlite_sto
     assert [event.reason for event in sqlite_store.events(job.id, 9, None)[0]] == ["Submitted", "Recovering"]
     assert [event.reason for event in sqlite_store.events_after(job.id, 0, 9)] == ["Submitted", "Recovering"]
     assert [found.step for found in sqlite_store.checkpoints(job.id, 9, None)[0]] == [17]
-    with pytest.raises(Unreadable, match="in the table checkpoints"):
+    with pytest.raises(UnreadableRecordError, match="in the table checkpoints"):
         sqlite_store.checkpoint(job.id, step)
 
 
@@ -216,7 +216,7 @@ def test_a_reference_means_the_id_then_the_newest_active_name(store: SqlStore) -
     old, new, done = (new_job(number, name="same") for number in (1, 2, 3))
     for job in (old, new, done):
         store.add_job(job, submitted(job), None, "h")
-    store.save_step(JobStep(replace(done, state=JobState.CANCELLED), None), FENCE)
+    store.save_step(JobUpdate(replace(done, state=JobState.CANCELLED), None), FENCE)
     for ref, expected in (("same", new.id), (old.id, old.id), (done.id, done.id)):
         found = store.job(ref)
         assert found is not None
@@ -229,7 +229,7 @@ def test_messages_are_saved_in_bulk_except_for_jobs_that_changed_meanwhile(store
     others = [new_job(number) for number in (2, 3)]
     for other in others:
         store.add_job(other, submitted(other), None, "h")
-    asked = store.save_intent(ordered(job), Event(job.id, T0, "CancelRequested", "by the user"))
+    asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "CancelRequested", "by the user"))
     updated = [replace(each, message=f"position {n}", look_again_at=T0, name="other") for n, each in enumerate([job, *others])]
     store.save_explanations(updated, FENCE)
     assert store.job(job.id) == asked

@@ -8,11 +8,11 @@ from threading import Barrier
 import pytest
 from sqlalchemy import Engine, delete
 
-from orchestrator.adapters.db.engine import writing
+from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import JOBS
 from orchestrator.core.model.entities import Job
-from orchestrator.errors import KeyReused
+from orchestrator.errors import KeyReusedError
 from tests.orchestrator.adapters.db.values import new_job, spec, submitted
 
 
@@ -27,7 +27,7 @@ def test_the_same_key_and_body_give_the_same_job(store: SqlStore) -> None:
 def test_the_same_key_with_another_body_is_refused(store: SqlStore) -> None:
     first, second = new_job(1), new_job(2)
     store.add_job(first, submitted(first), "k", "h")
-    with pytest.raises(KeyReused, match="'k' was already used with a different body"):
+    with pytest.raises(KeyReusedError, match="'k' was already used with a different body"):
         store.add_job(second, submitted(second), "k", "other")
     assert store.jobs(None, {}, 9, None) == ([first], None)
 
@@ -63,7 +63,7 @@ def test_a_request_that_died_before_its_commit_leaves_its_key_free(store: SqlSto
 def test_a_key_goes_with_its_job(engine: Engine, store: SqlStore) -> None:
     first, second = new_job(1), new_job(2)
     store.add_job(first, submitted(first), "k", "h")
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         connection.execute(delete(JOBS).where(JOBS.c.id == first.id))
     assert store.add_job(second, submitted(second), "k", "other") == (second, True)
     assert store.events(first.id, 9, None) == ([], None)

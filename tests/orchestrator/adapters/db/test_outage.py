@@ -17,15 +17,15 @@ from sqlalchemy import Engine, event, text
 from sqlalchemy.exc import DBAPIError
 
 from orchestrator.adapters.db import engine as engine_module
-from orchestrator.adapters.db.engine import disable_timeouts, open_engine, writing
+from orchestrator.adapters.db.engine import disable_timeouts, open_engine, write_transaction
 from orchestrator.adapters.db.repositories.leases import SqlLeases
-from orchestrator.adapters.db.schema import upgrade
+from orchestrator.adapters.db.schema import upgrade_schema
 from orchestrator.adapters.db.silence_timeout import TimeoutConnection
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.actions import JobStep
-from orchestrator.core.model.entities import Event
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.entities import JobEvent
 from orchestrator.errors import Unavailable
-from orchestrator.loop.leadership import Leadership
+from orchestrator.loop.leadership import LeaderElector
 from tests.orchestrator.adapters.db.conftest import PostgresServer
 from tests.orchestrator.adapters.db.values import FENCE, T0, full_step, new_job, spec, submitted
 
@@ -35,7 +35,7 @@ from dataclasses import replace
 from itertools import count
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from tests.orchestrator.adapters.db.values import FENCE, T0, new_job, full_step, submitted
 store = SqlStore(open_engine(sys.argv[1]))
 for number in count():
@@ -63,7 +63,7 @@ def test_fifty_submit_while_others_read_and_steps_are_saved(store: SqlStore) -> 
     def save() -> int:
         saved = busy
         while not done.is_set():
-            saved = store.save_step(JobStep(saved, None, events=(Event(busy.id, T0, "Step", "step"),)), FENCE)
+            saved = store.save_step(JobUpdate(saved, None, events=(JobEvent(busy.id, T0, "Step", "step"),)), FENCE)
         return saved.version
 
     def submit(number: int) -> bool:
@@ -113,7 +113,7 @@ def quick_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tupl
     monkeypatch.setattr(engine_module, "WAIT_S", 0.25)
     path = tmp_path / "keepstep.db"
     engine = open_engine(f"sqlite:///{path}")
-    upgrade(engine)
+    upgrade_schema(engine)
     yield path, SqlStore(engine)
     engine.dispose()
 
@@ -162,7 +162,7 @@ def test_a_file_that_cannot_be_written_is_unavailable_for_writes(tmp_path: Path,
     sqlite_store.close()
     # Read-only by the connection's own setting: root may write to any file.
     engine = open_engine(f"sqlite:///{tmp_path}/keepstep.db")
-    with engine_module.reading(engine) as connection:
+    with engine_module.read_transaction(engine) as connection:
         connection.exec_driver_sql("PRAGMA query_only = ON")
     store = SqlStore(engine)
     with pytest.raises(Unavailable, match="readonly database"):
@@ -187,19 +187,22 @@ def test_a_full_disk_is_unavailable_for_writes_and_loses_nothing(sqlite_store: S
     limit(2**30)
     sqlite_store.add_job(last, submitted(last), None, "h")
     assert {job.id for job in sqlite_store.jobs(None, {}, 9, None)[0]} == {first.id, last.id}
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         assert connection.execute(text("PRAGMA integrity_check")).scalar() == "ok"
 
 
 def test_a_bad_statement_is_not_an_outage(engine: Engine) -> None:
     for wrong, values in (("SELECT colour FROM jobs", ()), ("SELECT colour(", ()), ("SELECT 1", (1, 2))):
-        with pytest.raises(DBAPIError), engine_module.reading(engine) as connection:
+        with pytest.raises(DBAPIError), engine_module.read_transaction(engine) as connection:
             connection.exec_driver_sql(wrong, values)
 
 
 def test_a_database_that_takes_no_writes_is_unavailable_for_them(postgres: PostgresServer) -> None:
     engine = open_engine(f"{postgres.new_database()}&options=-cdefault_transaction_read_only%3Don")  # as a standby is
-    with pytest.raises(Unavailable, match="read-only transaction; running jobs continue without it"), writing(engine) as connection:
+    with (
+        pytest.raises(Unavailable, match="read-only transaction; running jobs continue without it"),
+        write_transaction(engine) as connection,
+    ):
         connection.exec_driver_sql("CREATE TABLE one (n int)")
     engine.dispose()
 
@@ -207,7 +210,7 @@ def test_a_database_that_takes_no_writes_is_unavailable_for_them(postgres: Postg
 def test_a_standby_responds_but_is_not_writable(postgres: PostgresServer) -> None:
     url = postgres.new_database()
     primary, standby = (SqlStore(open_engine(each)) for each in (url, f"{url}&options=-cdefault_transaction_read_only%3Don"))
-    upgrade(primary._engine)
+    upgrade_schema(primary._engine)
     standby.ping()
     assert (primary.writable(), standby.writable()) == (True, False)
     primary.close()
@@ -217,7 +220,7 @@ def test_a_standby_responds_but_is_not_writable(postgres: PostgresServer) -> Non
 @pytest.mark.slow
 def test_a_postgresql_server_that_restarts_is_unavailable_and_then_works(postgres: PostgresServer) -> None:
     engine = open_engine(postgres.new_database())
-    upgrade(engine)
+    upgrade_schema(engine)
     store = SqlStore(engine)
     job = new_job(1)
     store.add_job(job, submitted(job), None, "h")
@@ -246,14 +249,14 @@ def test_a_postgresql_server_that_stands_still_is_unavailable_and_then_works(
 ) -> None:
     monkeypatch.setattr(TimeoutConnection, "silence_limit_s", 0.5)
     engine = open_engine(f"{postgres.new_database()}&connect_timeout=2")
-    upgrade(engine)
+    upgrade_schema(engine)
     store, job = SqlStore(engine), new_job(1)
     store.add_job(job, submitted(job), None, "h")
-    lease = Leadership(SqlLeases(engine), "a", "here", Flag())
+    lease = LeaderElector(SqlLeases(engine), "a", "here", Flag())
     lease.beat()
     fence = lease.require()
     calls: list[Callable[[], object]] = [store.ping, lease.beat, store.open_jobs, lambda: store.save_step(full_step(job), fence)]
-    with pytest.raises(Unavailable), writing(engine) as connection, postgres.frozen():
+    with pytest.raises(Unavailable), write_transaction(engine) as connection, postgres.frozen():
         connection.execute(text("SELECT 1"))
     with postgres.frozen():
         for call in calls:
@@ -267,23 +270,23 @@ def test_a_postgresql_server_that_stands_still_is_unavailable_and_then_works(
 def test_an_upgrade_may_take_its_time(postgres: PostgresServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TimeoutConnection, "silence_limit_s", 0.2)
     engine, slow = open_engine(postgres.new_database()), text("SELECT pg_sleep(1)")
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         disable_timeouts(connection)
         connection.execute(slow)
-    with pytest.raises(Unavailable, match="the server has not responded for"), writing(engine) as connection:
+    with pytest.raises(Unavailable, match="the server has not responded for"), write_transaction(engine) as connection:
         connection.execute(slow)
     engine.dispose()
 
 
 def test_a_connection_cut_in_mid_transaction_is_unavailable_and_nothing_is_written(postgres: PostgresServer) -> None:
     engine = open_engine(postgres.new_database())
-    upgrade(engine)
+    upgrade_schema(engine)
     store = SqlStore(engine)
     job = new_job(1)
     store.add_job(job, submitted(job), None, "h")
 
     def write() -> None:
-        with engine_module.writing(engine) as connection:
+        with engine_module.write_transaction(engine) as connection:
             connection.exec_driver_sql("UPDATE jobs SET version = 9")
             postgres.stop()  # as an operator does: every connection is cut
             connection.exec_driver_sql("SELECT 1")

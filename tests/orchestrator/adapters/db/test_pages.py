@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.actions import JobStep
-from orchestrator.core.model.claims import CopySite, Turn
-from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.claims import CopySite, SchedulingStatus
+from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.errors import BadCursor
+from orchestrator.errors import BadCursorError
 from tests.orchestrator import make
 from tests.orchestrator.adapters.db.values import FENCE, T0, checkpoint, incident, new_job, spec, submitted
 
@@ -48,7 +48,7 @@ def test_names_and_incident_steps_of_several_jobs(store: SqlStore) -> None:
     jobs = [_add(store, number) for number in range(3)]
     for job, steps in zip(jobs, [(0, None, 70), (None,), (5,)], strict=True):
         incidents = tuple(replace(incident(job), generation=n, last_step=step) for n, step in enumerate(steps))
-        store.save_step(JobStep(job, None, incidents=incidents), FENCE)
+        store.save_step(JobUpdate(job, None, incidents=incidents), FENCE)
     ids = [job.id for job in jobs[:2]]
     assert {job_id: sorted(steps) for job_id, steps in store.incident_steps(ids).items()} == {ids[0]: [0, 70]}
     assert store.job_names(ids) == {ids[0]: "job 0", ids[1]: "job 1"}
@@ -58,15 +58,15 @@ def test_nodes_list_the_jobs_that_hold_them(store: SqlStore) -> None:
     assert store.nodes.jobs() == {}
     jobs = [_add(store, number) for number in range(3)]
     for job, state in zip(jobs, (AttemptState.ACTIVE, AttemptState.PLANNED, AttemptState.ENDED), strict=True):
-        store.save_step(JobStep(job, make.attempt(state, job_id=job.id)), FENCE)
+        store.save_step(JobUpdate(job, make.attempt(state, job_id=job.id)), FENCE)
     assert store.nodes.jobs() == {"n1": sorted(job.id for job in jobs[:2])}
 
 
 def test_a_node_lists_the_job_whose_last_state_it_has(store: SqlStore) -> None:
     jobs = [_add(store, number) for number in range(2)]
     for job, attempt in zip(jobs, (1, 0), strict=True):  # the second copy has ended with its attempt
-        turn = Turn(copy=CopySite(attempt, 1.0, last_state_on="holder"))
-        store.save_step(JobStep(replace(job, turn=turn), make.attempt(AttemptState.ACTIVE, job_id=job.id)), FENCE)
+        turn = SchedulingStatus(copy=CopySite(attempt, 1.0, last_state_on="holder"))
+        store.save_step(JobUpdate(replace(job, turn=turn), make.attempt(AttemptState.ACTIVE, job_id=job.id)), FENCE)
     assert store.nodes.jobs()["holder"] == [jobs[0].id]
 
 
@@ -98,7 +98,7 @@ def test_filters_hold_over_pages(store: SqlStore) -> None:
     for number in range(12):
         job = _add(store, number, spec=spec("x", labels={"team": "ab"[number % 2], "tier": "x"}))
         if number % 3 == 0:
-            store.save_step(JobStep(replace(job, state=JobState.RUNNING), None), FENCE)
+            store.save_step(JobUpdate(replace(job, state=JobState.RUNNING), None), FENCE)
     wanted = [new_job(number).id for number in (9, 3)]
     found = _all(lambda cursor: store.jobs("RUNNING", {"team": "b", "tier": "x"}, 1, cursor))
     assert [job.id for job in found] == wanted
@@ -111,16 +111,16 @@ def test_histories_page_in_order(store: SqlStore) -> None:
     saved = job
     for number in range(7):
         saved = store.save_step(
-            JobStep(
+            JobUpdate(
                 saved,
                 None,
-                events=(Event(job.id, T0, f"E{number}", "same instant"),),
+                events=(JobEvent(job.id, T0, f"E{number}", "same instant"),),
                 incidents=(incident(job, generation=number),),
                 checkpoints=(checkpoint(job, number),),
             ),
             FENCE,
         )
-        store.save_intent(replace(other, version=1 + number), Event(other.id, T0, "Other", "another job"))
+        store.save_intent(replace(other, version=1 + number), JobEvent(other.id, T0, "Other", "another job"))
     events = _all(lambda cursor: store.events(job.id, 3, cursor))
     assert [event.reason for event in events] == ["Submitted", *(f"E{number}" for number in range(7))]
     incidents = _all(lambda cursor: store.incidents(job.id, 2, cursor))
@@ -132,11 +132,11 @@ def test_histories_page_in_order(store: SqlStore) -> None:
 def test_a_cursor_is_valid_only_for_its_own_list(store: SqlStore) -> None:
     job = _add(store, 1)
     _add(store, 2)
-    store.save_step(JobStep(job, None, events=(Event(job.id, T0, "E", "e"),)), FENCE)
+    store.save_step(JobUpdate(job, None, events=(JobEvent(job.id, T0, "E", "e"),)), FENCE)
     of_jobs, of_events = store.jobs(None, {}, 1, None)[1], store.events(job.id, 1, None)[1]
-    with pytest.raises(BadCursor, match="not valid for the list of events"):
+    with pytest.raises(BadCursorError, match="not valid for the list of events"):
         store.events(job.id, 1, of_jobs)
-    with pytest.raises(BadCursor, match="not valid for the list of jobs"):
+    with pytest.raises(BadCursorError, match="not valid for the list of jobs"):
         store.jobs(None, {}, 1, of_events)
 
 
@@ -144,5 +144,5 @@ def test_a_cursor_is_valid_only_for_its_own_list(store: SqlStore) -> None:
     "cursor", ["", "x", "é", "\0", "====", "W10", "bnVsbA", "WyJqb2JzIl0", "WyJqb2JzIiwxLDJd", "WyJqb2JzIix0cnVlLCJhIl0", "9" * 500]
 )
 def test_a_malformed_cursor_is_refused(sqlite_store: SqlStore, cursor: str) -> None:
-    with pytest.raises(BadCursor):
+    with pytest.raises(BadCursorError):
         sqlite_store.jobs(None, {}, 5, cursor)

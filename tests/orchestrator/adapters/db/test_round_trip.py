@@ -14,9 +14,9 @@ from sqlalchemy.event import listen
 
 from keepstep.protocol.report import ErrorReport
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.model.entities import Event
+from orchestrator.core.model.entities import JobEvent
 from orchestrator.core.model.states import JobState
 from tests.orchestrator.adapters.db.values import (
     FENCE,
@@ -44,9 +44,9 @@ def test_every_field_comes_back(store: SqlStore) -> None:
     job = retried(new_job(1, spec=spec("all", env={"A": "é"}, labels={"team": "vision"})))
     parent = new_job(7)
     store.add_job(parent, submitted(parent), None, "h")
-    store.save_step(JobStep(replace(parent, state=JobState.FAILED), None), FENCE)
+    store.save_step(JobUpdate(replace(parent, state=JobState.FAILED), None), FENCE)
     store.add_job(job, submitted(job), None, "h")
-    asked = store.save_intent(ordered(job), Event(job.id, T0, "CancelRequested", "by the user"))
+    asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "CancelRequested", "by the user"))
     step = full_step(asked)
     saved = store.save_step(step, FENCE)
 
@@ -58,7 +58,7 @@ def test_every_field_comes_back(store: SqlStore) -> None:
     found, _ = store.events(job.id, 10, None)
     assert [replace(event, id=None) for event in found] == [
         submitted(job),
-        Event(job.id, T0, "CancelRequested", "by the user"),
+        JobEvent(job.id, T0, "CancelRequested", "by the user"),
         *step.events,
     ]
     assert [event.id for event in found] == sorted({event.id for event in found})
@@ -69,7 +69,7 @@ def test_many_ranks_are_parsed_and_written_only_when_they_change(store: SqlStore
     store.add_job(job := new_job(1), submitted(job), None, "h")
     attempt = full_step(job).attempt
     assert attempt is not None
-    store.save_step(JobStep(replace(job, attempt=attempt.number), attempt := replace(attempt, ranks=tuple(map(rank, range(512))))), FENCE)
+    store.save_step(JobUpdate(replace(job, attempt=attempt.number), attempt := replace(attempt, ranks=tuple(map(rank, range(512))))), FENCE)
     sizes, ranks = list[int](), attempt.ranks
     listen(store._engine, "before_cursor_execute", lambda *call: sizes.append(len(str(call[3]))))
     for facts, is_small in (({"events_seen": 99}, True), ({"ranks": ranks[1:]}, False)):
@@ -127,7 +127,7 @@ def test_arguments_are_kept_byte_for_byte(store: SqlStore) -> None:
 def test_a_nan_loss_is_saved(store: SqlStore) -> None:
     job = new_job(1)
     store.add_job(job, submitted(job), None, "h")
-    store.save_step(JobStep(replace(job, metrics={"loss": math.nan, "grad": math.inf, "min": -math.inf, "ok": 1.0}), None), FENCE)
+    store.save_step(JobUpdate(replace(job, metrics={"loss": math.nan, "grad": math.inf, "min": -math.inf, "ok": 1.0}), None), FENCE)
     found = store.job(job.id)
     assert found is not None
     assert math.isnan(found.metrics["loss"])
@@ -146,7 +146,7 @@ def test_raw_program_output_never_makes_a_write_fail(store: SqlStore) -> None:
             step,
             attempt=replace(step.attempt, ranks=(bad_rank,), message=dirty),
             incidents=(incident(job, excerpt=dirty),),
-            events=(Event(job.id, T0, "Said", dirty),),
+            events=(JobEvent(job.id, T0, "Said", dirty),),
         ),
         FENCE,
     )

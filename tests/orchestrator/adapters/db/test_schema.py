@@ -12,20 +12,20 @@ from sqlalchemy import Engine, inspect, text
 
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
-from orchestrator.adapters.db.engine import open_engine, reading, writing
-from orchestrator.adapters.db.schema import SchemaTooNew, SchemaTooOld, drift, require_current, upgrade
+from orchestrator.adapters.db.engine import open_engine, read_transaction, write_transaction
+from orchestrator.adapters.db.schema import SchemaTooNewError, SchemaTooOldError, find_schema_drift, require_current, upgrade_schema
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import METADATA
 from orchestrator.errors import Unavailable
-from orchestrator.settings import Settings
+from orchestrator.settings import ServerSettings
 from tests.orchestrator.adapters.db.values import new_job, submitted
 
 NEWEST = "0017"
 
 
 def test_the_migrated_schema_is_the_one_in_the_code(engine: Engine) -> None:
-    assert drift(engine) == []
-    with reading(engine) as connection:
+    assert find_schema_drift(engine) == []
+    with read_transaction(engine) as connection:
         inspector = inspect(connection)
         for table in METADATA.tables.values():
             constraints = inspector.get_foreign_keys(table.name)
@@ -34,18 +34,18 @@ def test_the_migrated_schema_is_the_one_in_the_code(engine: Engine) -> None:
 
 def test_an_upgrade_is_done_once(empty_url: str) -> None:
     engine = open_engine(empty_url)
-    assert upgrade(engine) == NEWEST
+    assert upgrade_schema(engine) == NEWEST
     job = new_job(1)
     store = SqlStore(engine)
     store.add_job(job, submitted(job), None, "h")
-    assert upgrade(engine) is None
+    assert upgrade_schema(engine) is None
     assert store.job(job.id) == job
     engine.dispose()
 
 
 def test_the_id_of_an_installation_is_made_once_for_all_servers(empty_url: str) -> None:
     engines = [open_engine(empty_url) for _ in range(4)]
-    upgrade(engines[0])
+    upgrade_schema(engines[0])
     with ThreadPoolExecutor(4) as pool:
         ids = set(pool.map(lambda engine: SqlStore(engine).installation(), engines))
     assert len(ids) == 1
@@ -57,48 +57,48 @@ def test_the_id_of_an_installation_is_made_once_for_all_servers(empty_url: str) 
 def test_servers_that_start_together_upgrade_once(empty_url: str) -> None:
     engines = [open_engine(empty_url) for _ in range(4)]
     with ThreadPoolExecutor(4) as pool:
-        assert sorted(map(str, pool.map(upgrade, engines))) == [NEWEST, "None", "None", "None"]
+        assert sorted(map(str, pool.map(upgrade_schema, engines))) == [NEWEST, "None", "None", "None"]
     for engine in engines:
         engine.dispose()
 
 
 def test_a_newer_database_is_refused_and_left_alone(engine: Engine) -> None:
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         connection.execute(text("UPDATE alembic_version SET version_num = '9999'"))
         connection.execute(text("UPDATE meta SET value = '7.0.0' WHERE key = 'upgraded_by'"))
-    with pytest.raises(SchemaTooNew, match=r"KeepStep 7\.0\.0 upgraded it to schema 9999, .*install that version"):
-        upgrade(engine)
-    with reading(engine) as connection:
+    with pytest.raises(SchemaTooNewError, match=r"KeepStep 7\.0\.0 upgraded it to schema 9999, .*install that version"):
+        upgrade_schema(engine)
+    with read_transaction(engine) as connection:
         assert connection.execute(text("SELECT version_num FROM alembic_version")).scalar() == "9999"
 
 
 def test_parts_that_run_apart_need_a_database_of_their_version(empty_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = open_engine(empty_url)
-    with pytest.raises(SchemaTooOld, match=rf"it has no tables yet, but this version needs {NEWEST}; run `keepstep db upgrade`"):
+    with pytest.raises(SchemaTooOldError, match=rf"it has no tables yet, but this version needs {NEWEST}; run `keepstep db upgrade`"):
         require_current(engine)
-    upgrade(engine)
+    upgrade_schema(engine)
     require_current(engine)
     with monkeypatch.context() as newer:
         newer.setattr(ScriptDirectory, "get_current_head", lambda _: "9998")
-        with pytest.raises(SchemaTooOld, match=rf"its schema is {NEWEST}, but this version needs 9998; run `keepstep db upgrade`"):
+        with pytest.raises(SchemaTooOldError, match=rf"its schema is {NEWEST}, but this version needs 9998; run `keepstep db upgrade`"):
             require_current(engine)
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         connection.execute(text("UPDATE alembic_version SET version_num = '9999'"))
-    with pytest.raises(SchemaTooNew):
+    with pytest.raises(SchemaTooNewError):
         require_current(engine)
     engine.dispose()
 
 
 def test_schema_drift_is_reported(engine: Engine) -> None:
-    assert drift(engine) == []
-    with writing(engine) as connection:
+    assert find_schema_drift(engine) == []
+    with write_transaction(engine) as connection:
         (index,) = (i["name"] for i in inspect(connection).get_indexes("jobs") if i["column_names"] == ["created_at", "id"])
         for statement in (
             f"DROP INDEX {index}", "DROP TABLE labels", "ALTER TABLE jobs ADD COLUMN mood TEXT", "ALTER TABLE secrets DROP COLUMN sealed",
             "ALTER TABLE secrets ADD COLUMN sealed INTEGER", "CREATE TABLE strangers (id INTEGER)",
         ):  # fmt: skip
             connection.execute(text(statement))
-    found = drift(engine)
+    found = find_schema_drift(engine)
     for expected in ("table labels is missing", "column jobs.mood is unknown to this version", f"index {index} of jobs is missing"):
         assert expected in found
     assert any(sentence.startswith("column secrets.sealed: type is INTEGER, expected ") for sentence in found)
@@ -106,25 +106,25 @@ def test_schema_drift_is_reported(engine: Engine) -> None:
 
 
 def test_a_server_refuses_a_database_that_lacks_a_column(empty_url: str, tmp_path: Path) -> None:
-    settings = Settings(state_dir=tmp_path, database_url=empty_url)
+    settings = ServerSettings(state_dir=tmp_path, database_url=empty_url)
     maintenance.upgrade_database(settings)
     engine = open_engine(empty_url)
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         connection.execute(text("ALTER TABLE secrets DROP COLUMN sealed"))
     engine.dispose()
     for start in (maintenance.upgrade_database, maintenance.require_schema):
         with pytest.raises(SettingsError, match=r"the column secrets\.sealed is missing"):
             start(settings)
-    assert maintenance.drift(settings) == ["column secrets.sealed is missing"]
+    assert maintenance.find_database_drift(settings) == ["column secrets.sealed is missing"]
 
 
 def test_an_upgrade_that_fails_leaves_the_old_schema(empty_url: str) -> None:
     engine = open_engine(empty_url)
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         connection.execute(text("CREATE TABLE events (stranger TEXT)"))
     with pytest.raises(Exception, match=r"(?i)already exists"):
-        upgrade(engine)
-    with reading(engine) as connection:
+        upgrade_schema(engine)
+    with read_transaction(engine) as connection:
         assert inspect(connection).get_table_names() == ["events"]
     engine.dispose()
 
@@ -139,7 +139,7 @@ def test_a_database_without_tables_is_unavailable_and_says_what_to_do(empty_url:
 def test_odd_folders_are_paths_and_not_urls(tmp_path: Path) -> None:
     path = tmp_path / "a b?mode=ro#é%20" / "keep step.db"
     engine = open_engine(f"sqlite:///{path}".replace("?", "%3F"))
-    upgrade(engine)
+    upgrade_schema(engine)
     SqlStore(engine).ping()
     engine.dispose()
     (made,) = tmp_path.iterdir()

@@ -6,7 +6,7 @@ import pytest
 from cryptography.fernet import Fernet
 from sqlalchemy import Engine, select
 
-from orchestrator.adapters.db.engine import reading
+from orchestrator.adapters.db.engine import read_transaction
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import SECRETS
 from orchestrator.adapters.vault import FernetVault
@@ -30,10 +30,10 @@ def test_secrets_round_trip_and_are_deleted_with_their_job(store: SqlStore, engi
     assert store.job(job.id) == job
     assert secrets.of(job.id, VALUES).values == VALUES
     assert not secrets.of(other.id, ())
-    with reading(engine) as connection:
+    with read_transaction(engine) as connection:
         assert "hunter2" not in repr(connection.execute(select(SECRETS)).all())
     store.delete_job(job.id)
-    with reading(engine) as connection:
+    with read_transaction(engine) as connection:
         assert connection.execute(select(SECRETS)).all() == []
     with pytest.raises(Locked, match="does not have KEY, TOKEN"):
         secrets.of(job.id, VALUES)

@@ -11,10 +11,10 @@ import pytest
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.bundles import Bundles
+from orchestrator.adapters.storage.bundles import BundleStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.storage.location_check import require_home, require_marker
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.states import JobState
 from orchestrator.errors import Unavailable
 from tests.orchestrator.adapters.db.values import FENCE, checkpoint, new_job, submitted
@@ -30,7 +30,7 @@ def test_only_the_storage_of_its_jobs_is_taken(store: SqlStore, tmp_path: Path) 
     parent = new_job(1)
     store.add_job(parent, submitted(parent), None, "h")
     made = checkpoint(parent, 20, url=f"{first}/jobs/{parent.id}/checkpoints/20")
-    store.save_step(JobStep(replace(parent, state=JobState.FAILED), None, checkpoints=(made,)), FENCE)
+    store.save_step(JobUpdate(replace(parent, state=JobState.FAILED), None, checkpoints=(made,)), FENCE)
     store.save_pin(parent.id, made.url, 5.0)
     child = new_job(2, parent=parent.id, origin=Origin(parent.id, made.url, 20))
     store.add_job(child, submitted(child), None, "h")
@@ -66,7 +66,7 @@ def test_where_all_jobs_have_ended_another_storage_is_taken_and_the_first_one_ag
         job = new_job(number)
         store.add_job(job, submitted(job), None, "h")
         made = checkpoint(job, 20, url=f"{storage}/jobs/{job.id}/checkpoints/20")
-        store.save_step(JobStep(replace(job, state=JobState.FAILED), None, checkpoints=(made,)), FENCE)
+        store.save_step(JobUpdate(replace(job, state=JobState.FAILED), None, checkpoints=(made,)), FENCE)
     require_home(store, first)
     assert [store.checkpoints(new_job(n).id, 9, None)[0][0].url.startswith(place) for n, place in enumerate((first, second))] == [True] * 2
 
@@ -81,5 +81,5 @@ def test_a_bare_mount_point_takes_no_bundle_and_confirms_no_deletion(store: SqlS
     with pytest.raises(Unavailable, match="not mounted"):
         StoredCheckpoints(require).remove_folder(f"{home}/jobs/job-x")
     with pytest.raises(OSError, match="not mounted"):
-        Bundles(f"{home}/bundles", require).store("0" * 64, Path(__file__))
+        BundleStore(f"{home}/bundles", require).store("0" * 64, Path(__file__))
     assert not any(home.iterdir())

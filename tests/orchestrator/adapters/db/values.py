@@ -8,11 +8,21 @@ from typing import Any
 from keepstep.protocol.protection import NEVER_RESTORES, FirstUpdate
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from keepstep.protocol.verification import Verification
-from orchestrator.core.actions import JobStep
-from orchestrator.core.model.entities import Attempt, Backlog, Checkpoint, Event, Job, Lag, Pause, ReportIntake, Tier
-from orchestrator.core.model.pace import Behind, Pace, Progress
-from orchestrator.core.model.periods import Meter, Period, Share, Waits
-from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.entities import (
+    Attempt,
+    Job,
+    JobEvent,
+    JobPause,
+    ReportIntake,
+    SaveBacklog,
+    SaveLag,
+    SaveTier,
+    TrackedCheckpoint,
+)
+from orchestrator.core.model.pace import JobPace, ProgressTotals, SnapshotLag
+from orchestrator.core.model.periods import AttemptMeter, HardwareShare, LedgerPeriod, WaitTimes
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.messages import (
     CheckpointCheck,
@@ -33,7 +43,7 @@ from workers.contract.timesheet import Bucket, Timesheet
 
 FENCE = 0  # of a lease that was never acquired
 T0 = 1_790_000_000.123456  # with more digits than a clock of microseconds keeps
-PERIOD = Period(1, T0 + 2, (Share(16, 3.0, (("pool", "é"),)),), 2.0, {Bucket.PRODUCTIVE: 2.0}, 7)
+PERIOD = LedgerPeriod(1, T0 + 2, (HardwareShare(16, 3.0, (("pool", "é"),)),), 2.0, {Bucket.PRODUCTIVE: 2.0}, 7)
 
 
 def job_id(number: int) -> str:
@@ -59,8 +69,8 @@ def retried(job: Job) -> Job:
     return replace(job, parent=job_id(7), origin=Origin(job_id(7), "/store/x/checkpoints/step-5", 5), deleting_at=T0 + 13)
 
 
-def submitted(job: Job) -> Event:
-    return Event(job.id, job.created_at, "Submitted", "submitted", source_seq=1)
+def submitted(job: Job) -> JobEvent:
+    return JobEvent(job.id, job.created_at, "Submitted", "submitted", source_seq=1)
 
 
 def incident(job: Job, generation: int = 3, **fields: Any) -> Incident:
@@ -108,9 +118,9 @@ def checkpoint(job: Job, step: int, **fields: Any) -> CheckpointRecord:
     )
 
 
-def known(job: Job, step: int, **fields: Any) -> Checkpoint:
+def known(job: Job, step: int, **fields: Any) -> TrackedCheckpoint:
     """As it is read."""
-    return Checkpoint(**asdict(checkpoint(job, step)), **fields)
+    return TrackedCheckpoint(**asdict(checkpoint(job, step)), **fields)
 
 
 def rank(number: int) -> RankReport:
@@ -138,7 +148,7 @@ def rank(number: int) -> RankReport:
     )
 
 
-def full_step(job: Job) -> JobStep:
+def full_step(job: Job) -> JobUpdate:
     """What a busy pass saves, with all of a job's status set."""
     failure = Failure(T0, FailureClass.OUT_OF_MEMORY, "exit_code", "sig", 17)
     status = replace(
@@ -156,19 +166,19 @@ def full_step(job: Job) -> JobStep:
         restarts=4,
         stalled=1,
         paused_attempt=1,
-        backlog=Backlog({Tier.PEERS: Lag(3, 14, 0.5, cause="é", is_overdue=True)}, 17, 2.0, T0),
+        backlog=SaveBacklog({SaveTier.PEERS: SaveLag(3, 14, 0.5, cause="é", is_overdue=True)}, 17, 2.0, T0),
         checkpoint_step=40,
         open_incidents=(incident(job),),
         unreachable_since=T0 + 0.5,
-        pause=Pause(T0 + 0.5, 17, T0 - 9),
+        pause=JobPause(T0 + 0.5, 17, T0 - 9),
         started_at=T0 + 0.75,
         ended_at=T0 + 9,
         look_again_at=T0 + 10,
         saving=SaveProgress(20, 5, 10),
-        pace=Pace(Progress(9, 8.5, 7), Progress(6, 5.5, 4), Progress(3, 2.5, 1), 2, 4, behind=Behind(1, None)),
+        pace=JobPace(ProgressTotals(9, 8.5, 7), ProgressTotals(6, 5.5, 4), ProgressTotals(3, 2.5, 1), 2, 4, behind=SnapshotLag(1, None)),
         estimated_start_at=1_800_000_000.5,
         suspended_at=T0 + 11,
-        waits=Waits(1.5, 2.5),
+        waits=WaitTimes(1.5, 2.5),
         suspended_s=0.125,
         resumed_at=T0 + 12,
     )
@@ -186,7 +196,7 @@ def full_step(job: Job) -> JobStep:
         report_version=2**33,
         nodes_added=2,
         intake=ReportIntake((NodePlace(7, "n7"),), 300, ("a metric is not a number",)),
-        meter=Meter(T0 + 3, (PERIOD,), {Bucket.STARTUP: 1.0}, {Bucket.STARTUP: 0.5}, Timesheet({Bucket.PRODUCTIVE: 2.0}), 0.25, 7),
+        meter=AttemptMeter(T0 + 3, (PERIOD,), {Bucket.STARTUP: 1.0}, {Bucket.STARTUP: 0.5}, Timesheet({Bucket.PRODUCTIVE: 2.0}), 0.25, 7),
         events_seen=12,
         checkpoints_seen=1_800_000_000.5,
         checks_seen=1_800_000_000.75,
@@ -198,12 +208,14 @@ def full_step(job: Job) -> JobStep:
         started_at=T0 + 1.5,
         ended_at=T0 + 8,
     )
-    events = (Event(job.id, T0 + 4, "RankKilled", "killed", "attempt-2", 1, 2, 3, 1), Event(job.id, T0 + 5, "Recovering", "restarts"))
+    events = (JobEvent(job.id, T0 + 4, "RankKilled", "killed", "attempt-2", 1, 2, 3, 1), JobEvent(job.id, T0 + 5, "Recovering", "restarts"))
     url = checkpoint(job, 16).url
     checks = (CheckpointCheck(url, T0 + 6, None), CheckpointCheck(url, T0 + 7, "flipped é\0"))
-    return JobStep(status, attempt, events, (incident(job),), (checkpoint(job, 16), checkpoint(job, 17)), checks=checks, periods=(PERIOD,))
+    return JobUpdate(
+        status, attempt, events, (incident(job),), (checkpoint(job, 16), checkpoint(job, 17)), checks=checks, periods=(PERIOD,)
+    )
 
 
 def ordered(job: Job) -> Job:
     """The job after its user asked for its end."""
-    return replace(job, desired=Desired.CANCEL, grace_s=12.5, forced=True, suspended_by="olga")
+    return replace(job, desired=DesiredJobState.CANCEL, grace_s=12.5, forced=True, suspended_by="olga")

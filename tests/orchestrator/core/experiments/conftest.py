@@ -15,8 +15,8 @@ from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
 from tests.orchestrator.control_plane import Place
-from workers.metrics.history import History
-from workers.metrics.series import from_values
+from workers.metrics.history import SegmentStore
+from workers.metrics.series import build_series
 
 
 class Lab(Place):
@@ -41,8 +41,8 @@ class Lab(Place):
             for job in (job for job in jobs if job.id not in self._has_curve and "X" in job.spec.env):
                 self._has_curve.add(job.id)
                 steps = np.arange(job.origin.step + 1.0 if job.origin else 1.0, int(job.spec.command[1]) + 1)
-                History(str(self.folder / job.id)).write(
-                    1, 0, 1, {"loss": from_values(steps, steps, self.loss(float(job.spec.env["X"]), steps))}
+                SegmentStore(str(self.folder / job.id)).write(
+                    1, 0, 1, {"loss": build_series(steps, steps, self.loss(float(job.spec.env["X"]), steps))}
                 )
             super().look(1, seconds)
             assert (self.sets.errors, self.loop.errors) == (0, 0)

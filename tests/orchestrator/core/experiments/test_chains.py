@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.lifecycle.group_spec import group_spec
+from orchestrator.core.lifecycle.group_spec import build_group_spec
 from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.changes import with_changes
-from orchestrator.core.spec.errors import InvalidSpec
-from orchestrator.errors import Refused
-from orchestrator.services.jobs.experiment_admission import equipped
+from orchestrator.core.spec.errors import InvalidSpecError
+from orchestrator.errors import RefusedError
+from orchestrator.services.jobs.experiment_admission import initialize_job
 from tests.orchestrator.core.experiments.conftest import Lab
 from tests.orchestrator.make import ROOTS, spec
 
@@ -71,21 +71,21 @@ def test_a_cancel_runs_down_the_chain_and_through_a_sweep(lab: Lab) -> None:
 def test_a_child_reads_the_output_of_the_best_member(lab: Lab) -> None:
     sweep = lab.submit(name="tune", outputs={"model": "out"}, sweep={"parameters": {"X": [1, 5]}, "metric": {"name": "loss"}})
     inputs = {"model": {"job": "tune", "output": "model"}}
-    with pytest.raises(InvalidSpec, match="add `after"):
+    with pytest.raises(InvalidSpecError, match="add `after"):
         lab.submit(inputs=inputs)
-    with pytest.raises(InvalidSpec, match="will store no output 'other'"):
+    with pytest.raises(InvalidSpecError, match="will store no output 'other'"):
         lab.submit(inputs={"model": {"job": "tune", "output": "other"}}, after=[{"job": "tune"}])
     child = lab.until(lab.submit(inputs=inputs, after=[{"job": "tune"}]), lambda job: job.attempt)
     best, attempt = lab.members(sweep)[1].id, lab.store.attempt(child.id, 1)
     assert attempt is not None
-    assert group_spec(child, attempt, ROOTS).inputs[0].url == f"/storage/jobs/{best}/outputs/model"
+    assert build_group_spec(child, attempt, ROOTS).inputs[0].url == f"/storage/jobs/{best}/outputs/model"
     for needed in (best, sweep.id):
-        with pytest.raises(Refused, match=f"an input of {child.id}"):
+        with pytest.raises(RefusedError, match=f"an input of {child.id}"):
             lab.deletion.delete(needed)
 
 
 def test_an_unknown_parent_is_refused(lab: Lab) -> None:
-    with pytest.raises(InvalidSpec, match=r"after\.0\.job: no job has the id or name 'a'"):
+    with pytest.raises(InvalidSpecError, match=r"after\.0\.job: no job has the id or name 'a'"):
         lab.submit(after=[{"job": "a"}])
 
 
@@ -95,6 +95,6 @@ def test_the_retry_of_a_sweep_that_reads_a_winner_keeps_its_scores(lab: Lab) -> 
     first = lab.submit(name="tune", outputs={"model": "out"}, **ranked)
     second = lab.until(lab.submit(inputs={"model": {"job": "tune", "output": "model"}}, after=[{"job": "tune"}], **ranked))
     resolved = with_changes(second.spec, {"inputs": {"model": {"job": lab.members(first)[1].id, "output": "model"}}})
-    state = equipped(replace(second, spec=resolved), second).set_state
+    state = initialize_job(replace(second, spec=resolved), second).set_state
     assert state is not None
     assert state.started == 2

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.experiments.trials import Unusable
+from orchestrator.core.experiments.trials import UnusableTrialError
 from orchestrator.core.spec.job_spec import JobSpec
 from tests.orchestrator.core.experiments.made_trials import Figures, concluded, study
 
@@ -93,7 +93,7 @@ def test_it_refuses_as_early_as_it_can(given: Figures, fields: dict[str, Any], w
         started.append(trial)
         return given
 
-    with pytest.raises(Unusable, match=words):
+    with pytest.raises(UnusableTrialError, match=words):
         concluded(study("compare", RIVAL, **fields), run_trial)
     assert len(started) == trials
 

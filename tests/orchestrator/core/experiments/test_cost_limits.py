@@ -8,7 +8,7 @@ from orchestrator.core.model.cost_limits import CostLimit
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.states import JobState
-from orchestrator.errors import Refused
+from orchestrator.errors import RefusedError
 from tests.orchestrator.core.experiments.conftest import Lab
 
 LONG = {"command": ["train", "100000"]}
@@ -26,9 +26,9 @@ def test_a_job_is_warned_and_suspended_and_resumes_with_a_higher_limit(lab: Lab)
     assert (lab.get(job).attempt, job.checkpoint_step, lab.spent(job)) == (1, job.best_step, pytest.approx(64, abs=4))
     assert lab.notices() == [("CostWarning", job.id), ("CostLimitReached", job.id)]
     assert f"its last step; raise the limit with `keepstep set {job.id} --max-cost AMOUNT`" in job.message
-    with pytest.raises(Refused, match="has reached its max_cost of 60"):
+    with pytest.raises(RefusedError, match="has reached its max_cost of 60"):
         lab.service.resume(job.id)
-    with pytest.raises(Refused, match="give more than both"):
+    with pytest.raises(RefusedError, match="give more than both"):
         lab.service.set_max_cost(job.id, 60.0)
     lab.service.set_max_cost(job.id, 120.0)
     lab.until(job, lambda now: now.attempt == 2 and is_stopped(now))

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from orchestrator.core.access.permissions import UserRole
-from orchestrator.core.spec.errors import InvalidSpec
-from orchestrator.errors import Forbidden
+from orchestrator.core.spec.errors import InvalidSpecError
+from orchestrator.errors import ForbiddenError
 from orchestrator.principal import Principal
 from tests.orchestrator.core.experiments.conftest import Lab
 from tests.orchestrator.make import spec
@@ -30,7 +30,7 @@ SECRETS = {"TOKEN": "old-value", "OTHER": "kept-value"}
 )
 def test_refusals_quote_no_secret(lab: Lab, changes: dict[str, Any]) -> None:
     job, _ = lab.submission.submit(spec(secrets=SECRETS), None, "")
-    with pytest.raises(InvalidSpec) as refusal:
+    with pytest.raises(InvalidSpecError) as refusal:
         lab.service.change(job.id, changes)
     assert "hush" not in str(refusal.value)
 
@@ -41,7 +41,7 @@ def test_a_colleague_changes_the_priority_but_no_secret(lab: Lab) -> None:
     colleague = lab.service.acting_for(Principal("sam", "sam", UserRole.SUBMITTER, frozenset({"default"}), facts=audited))
     assert colleague.change(job.id, {"priority": 70}).spec.priority == 70
     assert audited["detail"].endswith("set priority to 70")
-    with pytest.raises(Forbidden, match="or an admin"):
+    with pytest.raises(ForbiddenError, match="or an admin"):
         colleague.change(job.id, {"secrets.TOKEN": "new-value"})
 
 

@@ -6,8 +6,8 @@ import pytest
 
 from orchestrator.core.access.permissions import UserRole
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import Desired, JobState
-from orchestrator.errors import Forbidden
+from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.errors import ForbiddenError
 from orchestrator.principal import Principal
 from tests.orchestrator.core.experiments.conftest import Lab
 from tests.orchestrator.make import spec
@@ -30,13 +30,13 @@ def test_only_an_operator_resumes(lab: Lab, order: tuple[Principal, ...]) -> Non
     owner.set_max_cost(job.id, 1e6)
     owner.make_preemptible(job.id)
     for service in (owner, lab.service):  # the second one resumes the trials of a study
-        with pytest.raises(Forbidden, match=r"suspension by olga .* ask an operator"):
+        with pytest.raises(ForbiddenError, match=r"suspension by olga .* ask an operator"):
             service.resume(job.id)
     lab.look(2)
     assert is_suspended(lab.get(job))
     lab.service.acting_for(OPERATOR).resume(job.id)
     owner.suspend(job.id)
-    assert owner.resume(job.id).desired is Desired.RUN
+    assert owner.resume(job.id).desired is DesiredJobState.RUN
 
 
 @pytest.mark.slow
@@ -56,6 +56,6 @@ def test_a_sweep_and_a_retry_are_no_way_around(lab: Lab, suspends_member: bool) 
     owner.cancel(sweep.id)
     lab.until(sweep)
     for job in (sweep, member):
-        with pytest.raises(Forbidden, match="to retry it"):
+        with pytest.raises(ForbiddenError, match="to retry it"):
             lab.submission.acting_for(OWNER).retry(job.id)
     assert lab.submission.acting_for(OPERATOR).retry(sweep.id)[1]

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.trial_facts import Probe
-from orchestrator.core.experiments.findings import findings
+from keepstep.protocol.trial_facts import PreflightProbe
+from orchestrator.core.experiments.findings import build_findings
 from orchestrator.core.experiments.studies import resume
-from orchestrator.core.experiments.studies.equal_work import reached
-from orchestrator.core.experiments.trials import Cluster, Point, Unusable
+from orchestrator.core.experiments.studies.equal_work import find_target_index
+from orchestrator.core.experiments.trials import ClusterReliability, CurvePoint, UnusableTrialError
 from tests.orchestrator.core.experiments.made_trials import Figures, concluded, study
 
 
@@ -59,7 +59,7 @@ def test_a_size_that_fails_runs_once_and_is_named() -> None:
     found = scaled(lambda nodes: Figures(compute=1 / nodes, fails=nodes == 1))
     assert (len(found["ran"]), found["verdict"], found["recommended_nodes"]) == (10, "limited", 8)
     assert "With 1 node: a-scaling-1nodes1 ended as FAILED: out of memory" in found["message"]
-    with pytest.raises(Unusable, match="out of memory"):
+    with pytest.raises(UnusableTrialError, match="out of memory"):
         scaled(lambda nodes: Figures(fails=nodes > 1))
 
 
@@ -78,14 +78,16 @@ def test_all_studies_give_one_job_the_same_cost() -> None:
 
 
 def test_the_failure_rate_moves_from_the_published_one_to_the_clusters_own() -> None:
-    assert [round(1 / Cluster(*seen).failures_per_node_hour) for seen in ((0, 0), (999, 1e6))] == [3692, 1004]
+    assert [round(1 / ClusterReliability(*seen).failures_per_node_hour) for seen in ((0, 0), (999, 1e6))] == [3692, 1004]
 
 
 def test_one_lucky_step_does_not_reach_the_target() -> None:
     losses = [3.0] * 10 + [0.0] + [3.0] * 10 + [1.0] * 10
-    assert reached([Point(step, 0.0, loss) for step, loss in enumerate(losses)], "loss", 2.0) == 25
-    assert reached([Point(100 * step, 0.0, accuracy) for step, accuracy in enumerate([0.1, None, 0.95])], "accuracy", 0.9) == 2
-    assert reached([Point(100, 0.0, 2.1), Point(200, 0.0, 3.0)], "val_loss", 2.2) == 0
+    assert find_target_index([CurvePoint(step, 0.0, loss) for step, loss in enumerate(losses)], "loss", 2.0) == 25
+    assert (
+        find_target_index([CurvePoint(100 * step, 0.0, accuracy) for step, accuracy in enumerate([0.1, None, 0.95])], "accuracy", 0.9) == 2
+    )
+    assert find_target_index([CurvePoint(100, 0.0, 2.1), CurvePoint(200, 0.0, 3.0)], "val_loss", 2.2) == 0
 
 
 FAST = {"ranks": 2, "nodes": 2, "bus_bytes_per_second": 1e11, "latency_seconds": 1e-5, "files": 3, "walk_complete": True}
@@ -110,7 +112,7 @@ FAST = {"ranks": 2, "nodes": 2, "bus_bytes_per_second": 1e11, "latency_seconds":
     ],
 )
 def test_preflight(figures: dict[str, Any], probe: dict[str, Any], job: dict[str, Any], check: str, verdict: str, words: str) -> None:
-    given = Figures(**figures, probe=Probe(**FAST | probe))
+    given = Figures(**figures, probe=PreflightProbe(**FAST | probe))
     found, _ = concluded(study("preflight", job={"resources": {"nodes": 2}, **job}), lambda trial: given)
     [row] = [row for row in found["tables"][0]["rows"] if row[0] == check]
     assert (row[1], words in " ".join(row)) == (verdict, True), row
@@ -127,7 +129,7 @@ def test_preflight(figures: dict[str, Any], probe: dict[str, Any], job: dict[str
 def test_preflight_answers_with_a_range_and_a_limit(
     max_cost: int | None, verdict: str, answer: str, advice: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resume, "conclude", lambda trials: findings("exact", ""))  # the given trials have no fingerprints
+    monkeypatch.setattr(resume, "conclude_study", lambda trials: build_findings("exact", ""))  # the given trials have no fingerprints
     step_s = {"a-preflight-speed2": 0.9, "a-preflight-speed3": 1.2}
     found, _ = concluded(study("preflight", job={"max_cost": max_cost}), lambda trial: Figures(step_s.get(trial.name, 1.0), saves=True))
     assert (found["verdict"], found["message"].split()[0]) == (verdict, answer)
@@ -140,5 +142,5 @@ def test_preflight_answers_with_a_range_and_a_limit(
     [(0.0, 1e11, "compute"), (0.2, 1e11, "compute"), (0.2, 5e9, "communication"), (2.0, 1e11, "communication")],
 )
 def test_preflight_tells_uneven_computing_from_a_slow_network(wait: float, bandwidth: float, named: str) -> None:
-    given = Figures(communication=wait, probe=Probe(**FAST | {"bus_bytes_per_second": bandwidth}))
+    given = Figures(communication=wait, probe=PreflightProbe(**FAST | {"bus_bytes_per_second": bandwidth}))
     assert concluded(study("preflight", job={"resources": {"nodes": 2}}), lambda trial: given)[0]["data"]["bottleneck"] == named

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.core.spec.errors import problems
-from orchestrator.core.spec.job_spec import JobSpec, dump
+from orchestrator.core.spec.errors import list_field_errors
+from orchestrator.core.spec.job_spec import JobSpec, dump_spec
 from orchestrator.core.spec.sweep_values import member_spec
 from tests.orchestrator.make import spec
 
@@ -16,7 +16,7 @@ from tests.orchestrator.make import spec
 def drawn(**sweep: Any) -> list[dict[str, str]]:
     given = spec(sweep=sweep)
     assert given.sweep is not None
-    assert JobSpec.model_validate(dump(given)) == given
+    assert JobSpec.model_validate(dump_spec(given)) == given
     return [member_spec(given, number).env for number in range(given.sweep.size)]
 
 
@@ -74,5 +74,5 @@ X = {"parameters": {"X": [1, 2]}}
 def test_refusals(fields: dict[str, Any], field: str, words: str) -> None:
     with pytest.raises(ValidationError) as raised:
         spec(**fields)
-    [problem] = problems(raised.value)
+    [problem] = list_field_errors(raised.value)
     assert (problem.field, words in problem.message) == (field, True), problem

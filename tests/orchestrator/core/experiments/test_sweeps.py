@@ -15,18 +15,18 @@ from sqlalchemy import event
 
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
-from orchestrator.core.model.workloads import Rules
-from orchestrator.core.placement.requests import waiting_request
-from orchestrator.core.spec.errors import InvalidSpec
+from orchestrator.core.model.workloads import SchedulerConfig
+from orchestrator.core.placement.requests import build_waiting_request
+from orchestrator.core.spec.errors import InvalidSpecError
 from orchestrator.core.spec.experiments import SweepMetric
-from orchestrator.errors import Refused
+from orchestrator.errors import RefusedError
 from orchestrator.services.jobs.backup_catch_up import update_from_storage
-from orchestrator.services.jobs.experiments import Reports
+from orchestrator.services.jobs.experiments import ReportService
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.core.experiments.conftest import Lab
 from workers.contract.messages import Origin
-from workers.metrics.history import History
-from workers.metrics.series import from_values
+from workers.metrics.history import SegmentStore
+from workers.metrics.series import build_series
 
 S = JobState
 LOSS = {"metric": {"name": "loss"}}
@@ -51,7 +51,7 @@ def test_halving_stops_members_at_their_rungs_although_the_server_keeps_restarti
     assert lab.notices() == [("JobSucceeded", job.id)]
     assert lab.spent(job) == pytest.approx(sum(map(lab.spent, members)))
     assert [(group.key, group.name) for group in lab.costs.usage("job")[0]] == [(job.id, "a")]
-    report = Reports(lab.store, lab.costs, lab.measurements).report(job, 3)
+    report = ReportService(lab.store, lab.costs, lab.measurements).report(job, 3)
     assert [row[:2] + row[3:5] for row in report["tables"][0]["rows"]] == [
         ["a-5", "5", "90", "SUCCEEDED"], ["a-4", "4", "30", "not promoted"], ["a-6", "6", "30", "not promoted"]
     ]  # fmt: skip
@@ -91,7 +91,7 @@ def test_a_suspended_sweep_loses_no_step_and_starts_nothing(lab: Lab) -> None:
     lab.look(5)
     members = lab.members(job)
     assert [(member.state, member.checkpoint_step) for member in members] == [(S.SUSPENDED, member.best_step) for member in members[:4]]
-    with pytest.raises(Refused, match=f"run `keepstep resume {job.id}`"):
+    with pytest.raises(RefusedError, match=f"run `keepstep resume {job.id}`"):
         lab.service.resume(members[0].id)
     lab.service.resume(job.id)
     assert lab.until(job).message == "all 5 members succeeded"
@@ -109,7 +109,7 @@ def test_the_retry_of_a_cancelled_sweep_repeats_no_step(lab: Lab) -> None:
         ("a-4", 10, 30), ("a-5", 10, 90), ("a-6", 10, 30)
     ]  # fmt: skip
     assert "X=5" in retry.message
-    with pytest.raises(Refused, match=f"delete {retry.id} first"):
+    with pytest.raises(RefusedError, match=f"delete {retry.id} first"):
         lab.deletion.delete(job.id)
     for each in (retry, job):
         lab.deletion.delete(each.id)
@@ -121,7 +121,7 @@ def test_an_array_fails_with_one_member_and_its_retry_runs_only_that_one(lab: La
     job = sweep(lab, 3, 20)
     lab.look()
     lab.service.cancel(lab.members(job)[1].id)
-    with pytest.raises(Refused, match="still needs"):
+    with pytest.raises(RefusedError, match="still needs"):
         lab.deletion.delete(lab.until(lab.members(job)[1]).id)
     assert lab.until(job).message.startswith("1 of 3 members failed or were cancelled")
     retry = lab.until(lab.submission.retry(job.id)[0])
@@ -158,7 +158,7 @@ def test_a_retry_with_other_code_keeps_no_score(lab: Lab) -> None:
 
 def test_a_retry_without_a_value_of_its_own_keeps_the_score_at_its_checkpoint(lab: Lab) -> None:
     first, steps = lab.submit(), np.array([5.0, 10.0, 15.0])
-    History(str(lab.folder / first.id)).write(1, 0, 1, {"val": from_values(steps, steps, 1 / steps)})
+    SegmentStore(str(lab.folder / first.id)).write(1, 0, 1, {"val": build_series(steps, steps, 1 / steps)})
     retry = replace(first, id="job-aaaaaaaaaaaa", parent=first.id, origin=Origin(first.id, "/step-12", 12), stop_at=12)
     assert lab.measurements.score(retry, "val") == (10, 0.1)
 
@@ -166,8 +166,8 @@ def test_a_retry_without_a_value_of_its_own_keeps_the_score_at_its_checkpoint(la
 @pytest.mark.parametrize(("loss", "score"), [(1.0, 0.5), (np.nan, None)])
 def test_a_loss_of_nan_spoils_an_older_score(lab: Lab, loss: float, score: float | None) -> None:
     job, steps = lab.submit(), np.array([5.0, 10.0])
-    curves = {"val": from_values(steps[:1], steps[:1], np.array([0.5])), "loss": from_values(steps, steps, np.array([2.0, loss]))}
-    History(str(lab.folder / job.id)).write(1, 0, 1, curves)
+    curves = {"val": build_series(steps[:1], steps[:1], np.array([0.5])), "loss": build_series(steps, steps, np.array([2.0, loss]))}
+    SegmentStore(str(lab.folder / job.id)).write(1, 0, 1, curves)
     assert lab.measurements.score(job, "val") == (5, score)
 
 
@@ -175,7 +175,7 @@ def test_a_loss_of_nan_spoils_an_older_score(lab: Lab, loss: float, score: float
 def test_a_refused_deletion_deletes_no_member(lab: Lab) -> None:
     job = lab.until(sweep(lab, 3, 20, **LOSS))
     lab.submit(start_from={"job": "a-1"})
-    with pytest.raises(Refused, match="still needs it"):
+    with pytest.raises(RefusedError, match="still needs it"):
         lab.deletion.delete(job.id)
     assert (len(lab.members(job)), lab.get(job).deleting_at) == (3, None)
 
@@ -185,7 +185,7 @@ def test_the_best_member_stays_for_a_job_that_awaits_the_sweeps_output(lab: Lab)
     job = lab.submit(success={"steps": 20}, outputs={"model": "out"}, sweep={"parameters": {"X": [0, 1]}} | LOSS)
     reader = lab.submit(after=[{"job": job.id}], inputs={"base": {"job": job.id, "output": "model"}})
     job = lab.until(job)
-    with pytest.raises(Refused, match=reader.id):
+    with pytest.raises(RefusedError, match=reader.id):
         lab.deletion.delete(job.results_id)
     (loser,) = (member for member in lab.members(job) if member.id != job.results_id)
     assert lab.store.begin_delete(loser.id, lab.clock.now()) == []
@@ -193,7 +193,7 @@ def test_the_best_member_stays_for_a_job_that_awaits_the_sweeps_output(lab: Lab)
 
 @pytest.mark.parametrize(("command", "value"), [(["train", "$Y" * 200], "b" * 1000), (["$Y"], "")])
 def test_a_sweep_is_refused_if_any_member_would_be(lab: Lab, command: list[str], value: str) -> None:
-    with pytest.raises(InvalidSpec, match="command"):
+    with pytest.raises(InvalidSpecError, match="command"):
         lab.submit(command=command, sweep={"parameters": {"Y": ["train", value]}})
 
 
@@ -231,8 +231,11 @@ def test_members_share_one_clock(lab: Lab) -> None:
     job = lab.until(sweep(lab, 9, 40), lambda now: now.set_state and now.set_state.started > 4)
     assert job.set_state is not None
     assert job.set_state.run_s > 4
-    rules, newest = Rules("least_run_time", sets_run_s={job.id: 4000.0}), lab.members(job)[-1]
-    assert [waiting_request(newest, None, each, lab.clock.now()).level for each in (rules, Rules("least_run_time"))] == [3, 1]
+    rules, newest = SchedulerConfig("least_run_time", sets_run_s={job.id: 4000.0}), lab.members(job)[-1]
+    assert [build_waiting_request(newest, None, each, lab.clock.now()).level for each in (rules, SchedulerConfig("least_run_time"))] == [
+        3,
+        1,
+    ]
     assert lab.loop._observer.world(None).rules.sets_run_s == {job.id: job.set_state.run_s}
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.core.insights.job_warnings import of_job
-from orchestrator.core.model.entities import Event
+from orchestrator.core.insights.job_warnings import select_job_warnings
+from orchestrator.core.model.entities import JobEvent
 from orchestrator.core.model.states import JobState
 from tests.orchestrator.make import job
 from workers.contract.protection import ProtectionState, Rollback
@@ -24,8 +24,8 @@ from workers.contract.protection import ProtectionState, Rollback
 def test_diverged_is_over(cause: str, step: int, generations: list[int], is_over: bool) -> None:
     protection = ProtectionState(rollbacks=(Rollback(cause, 1, 2, good_step=100, bad_step=130, is_done=True),))
     running = job(JobState.RUNNING, best_step=step, checkpoint_step=step, protection=protection)
-    warnings = [Event(running.id, 0.0, "Diverged", "NaN", attempt=1, generation=each) for each in generations]
-    assert of_job(running, warnings)[-1].message.startswith("This is over") is is_over
+    warnings = [JobEvent(running.id, 0.0, "Diverged", "NaN", attempt=1, generation=each) for each in generations]
+    assert select_job_warnings(running, warnings)[-1].message.startswith("This is over") is is_over
 
 
 @pytest.mark.parametrize(("state", "saved"), [(JobState.RUNNING, 100), (JobState.FAILED, 100), (JobState.FAILED, 140)])
@@ -33,4 +33,4 @@ def test_nan_that_has_returned_is_not_over(state: JobState, saved: int) -> None:
     first, final = Rollback("non_finite", 1, 2, 100, 130, is_done=True), Rollback("non_finite", 1, 3, 149, 150)
     protection = ProtectionState(rollbacks=(first, final) if state.final else (first,))
     ruined = job(state, best_step=300, checkpoint_step=saved, protection=protection)
-    assert of_job(ruined, [Event(ruined.id, 0.0, "Diverged", "NaN", attempt=1, generation=2)])[-1].message == "NaN"
+    assert select_job_warnings(ruined, [JobEvent(ruined.id, 0.0, "Diverged", "NaN", attempt=1, generation=2)])[-1].message == "NaN"

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from orchestrator.core.insights.gpu_use import SAMPLE_S, assign_jobs, history_slot, is_gap
-from orchestrator.core.model.entities import World
+from orchestrator.core.model.entities import ClusterView
 from tests.orchestrator.make import NOW, attempt, node
 from workers.contract.health import GpuUsage, Usage
 from workers.contract.messages import RankReport, RankState
@@ -27,7 +27,7 @@ from workers.contract.messages import RankReport, RankState
 def test_the_gpus_of_a_job(held: int, offered: int, names: tuple[str, ...], expected: list[int]) -> None:
     rank = RankReport(0, 0, "n1", 0, 0, 1, RankState.LAUNCHED, node_gpus=names)
     running = replace(attempt(ranks=(rank,)), gpus_per_node=held)
-    world = World((), {running.job_id: running}, {}, (node("n1", gpus=offered),))
+    world = ClusterView((), {running.job_id: running}, {}, (node("n1", gpus=offered),))
     usage = Usage(gpus=tuple(GpuUsage(index, uuid=f"GPU-{index}abc") for index in range(4)))
     assert [gpu.index for gpu in assign_jobs({"n1": usage}, world)["n1"].gpus if gpu.job_id] == expected
 

@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.insights.missing_files import explained
+from orchestrator.core.insights.missing_files import explain_missing_files
 from orchestrator.core.lifecycle.transitions import decide_job
-from orchestrator.core.model.entities import GroupView, Presence
+from orchestrator.core.model.entities import GroupPresence, GroupView
 from orchestrator.core.model.states import JobState
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, report, spec
 from workers.contract.messages import FailureClass, GroupPhase, GroupReport, Incident, Outcome
@@ -53,7 +53,7 @@ def failed(excerpt: str) -> GroupReport:
     ],
 )
 def test_the_rule_is_named(excerpt: str, path: str | None, rule: str | None) -> None:
-    result = explained(failed(excerpt), JOB)
+    result = explain_missing_files(failed(excerpt), JOB)
     if path is None or rule is None:
         assert result == failed(excerpt)
         return
@@ -63,7 +63,7 @@ def test_the_rule_is_named(excerpt: str, path: str | None, rule: str | None) -> 
 
 
 def test_the_incident_and_the_verdict_that_are_saved_have_it() -> None:
-    view = GroupView(Presence.PRESENT, failed("No such file or directory: 'train.bin'"))
+    view = GroupView(GroupPresence.PRESENT, failed("No such file or directory: 'train.bin'"))
     step = decide_job(JOB, attempt(), view, False, NOW, ROOTS)
     assert step.attempt is not None
     for text in (step.incidents[0].message, step.attempt.message):
@@ -76,14 +76,14 @@ def test_the_incident_and_the_verdict_that_are_saved_have_it() -> None:
 )
 def test_a_missing_package_suggests_a_runtime(cause: str, module: str, suggested: bool) -> None:
     incident = replace(failed("").incidents[0], cause=cause, evidence=f"rank 0 raised ModuleNotFoundError: No module named '{module}'")
-    assert ("`runtime.packages`" in explained(replace(failed(""), incidents=(incident,)), JOB).message) == suggested
+    assert ("`runtime.packages`" in explain_missing_files(replace(failed(""), incidents=(incident,)), JOB).message) == suggested
 
 
 @pytest.mark.parametrize(("form", "part"), [("'{}a'", "a."), ("{}", "a ")], ids=["deep path", "many paths"])
 def test_no_error_text_slows_down_the_reconciler(form: str, part: str) -> None:
     def measure(parts: int) -> float:
         crashed = failed(f"No module named {form.format(part * parts)}")
-        return min(timeit.repeat(lambda: explained(crashed, JOB), timer=time.thread_time, number=3))
+        return min(timeit.repeat(lambda: explain_missing_files(crashed, JOB), timer=time.thread_time, number=3))
 
     assert measure(4000) < 20 * measure(100)
 
@@ -94,6 +94,6 @@ def test_many_ignore_rules_do_not_multiply_that_time() -> None:
 
     def measure(rules: int) -> float:
         ignoring = replace(JOB, spec=spec(left_out={f"x{number}/": "a rule" for number in range(rules)}))
-        return min(timeit.repeat(lambda: explained(crashed, ignoring), timer=time.thread_time, number=1))
+        return min(timeit.repeat(lambda: explain_missing_files(crashed, ignoring), timer=time.thread_time, number=1))
 
     assert measure(100) < 3 * measure(1)

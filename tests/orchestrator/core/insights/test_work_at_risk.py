@@ -6,16 +6,16 @@ from dataclasses import astuple, replace
 
 import pytest
 
-from keepstep.common.formatting.failure_cost import loss_text
-from orchestrator.core.insights.work_at_risk import at_risk
+from keepstep.common.formatting.failure_cost import describe_lost_work
+from orchestrator.core.insights.work_at_risk import estimate_work_at_risk
 from orchestrator.core.lifecycle.transitions import decide_job
-from orchestrator.core.model.pace import Behind, Pace, Progress
+from orchestrator.core.model.pace import JobPace, ProgressTotals, SnapshotLag
 from orchestrator.core.model.states import JobState
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, seen
 from tests.workers.make import rank
 from workers.contract.messages import SafeSteps
 
-TWO_S = Pace(Progress(10, 20), Progress(10, 20))
+TWO_S = JobPace(ProgressTotals(10, 20), ProgressTotals(10, 20))
 
 
 @pytest.mark.parametrize(
@@ -33,11 +33,11 @@ TWO_S = Pace(Progress(10, 20), Progress(10, 20))
 def test_losses(nodes: list[SafeSteps | None], checkpoint: int | None, expected: list[tuple[int, float, str]]) -> None:
     view = seen(ranks=tuple(rank(number, safe=safe) for number, safe in enumerate(nodes)), step=40, checkpoint_step=checkpoint)
     running = decide_job(job(JobState.RUNNING, attempt=1, started_at=NOW - 80, pace=TWO_S), attempt(), view, False, NOW, ROOTS).job
-    assert [*map(astuple, at_risk(running) or ())] == [(*loss, False) for loss in expected]
+    assert [*map(astuple, estimate_work_at_risk(running) or ())] == [(*loss, False) for loss in expected]
 
 
 @pytest.mark.parametrize(("machines", "survives"), [("aa", False), ("aab", False), ("aabb", True), ("ab", True)])
 def test_a_job_says_if_it_cannot_survive_the_loss_of_a_machine(machines: str, survives: bool) -> None:
     ranks = [rank(number, safe=SafeSteps(40, 40, 40), node_name=name) for number, name in enumerate(machines)]
-    _, loss = at_risk(job(JobState.RUNNING, attempt=1, step=40, pace=replace(TWO_S, behind=Behind.of(ranks))))
-    assert (loss.source == "peer", "share one machine" not in loss_text(*astuple(loss))) == (survives, survives)
+    _, loss = estimate_work_at_risk(job(JobState.RUNNING, attempt=1, step=40, pace=replace(TWO_S, behind=SnapshotLag.of(ranks))))
+    assert (loss.source == "peer", "share one machine" not in describe_lost_work(*astuple(loss))) == (survives, survives)

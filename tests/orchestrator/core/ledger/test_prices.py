@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.core.ledger.prices import Price, Rate, rate
+from orchestrator.core.ledger.prices import HourlyRate, Price, compute_rate
 from orchestrator.core.model.node_labels import RAY_GPU_TYPE
-from orchestrator.core.model.periods import Share
-from orchestrator.settings import load
+from orchestrator.core.model.periods import HardwareShare
+from orchestrator.settings import load_server_settings
 from tests.orchestrator.make import NOW
 
-SPOT, UNKNOWN, CORES = Share(2, 8, ((RAY_GPU_TYPE, "H100"), ("pool", "spot"))), Share(1, 4), Share(0, 4)
+SPOT, UNKNOWN, CORES = HardwareShare(2, 8, ((RAY_GPU_TYPE, "H100"), ("pool", "spot"))), HardwareShare(1, 4), HardwareShare(0, 4)
 ANY, H100 = Price(gpu_hour=1), Price(gpu_hour=3, gpu_type="H100")
 RATES = {
     "no table": ([], [CORES], None, ["cpu_hour"]),
@@ -25,7 +25,7 @@ RATES = {
     "not yet valid": ([ANY, Price(gpu_hour=9, valid_from="2028-01-01")], [SPOT], 2, []),
     "another label": ([ANY, Price(gpu_hour=9, labels={"pool": "own"})], [SPOT], 2, []),
     "mixed nodes": ([H100], [SPOT, UNKNOWN], 6, ["gpu_hour for GPUs of unknown type"]),
-    "the operator's GPU type": ([ANY, H100], [Share(2, 8, (("gpu_type", "H100"),))], 6, []),
+    "the operator's GPU type": ([ANY, H100], [HardwareShare(2, 8, (("gpu_type", "H100"),))], 6, []),
     "free is a price": ([Price(cpu_hour=0)], [CORES], 0, []),
 }
 
@@ -33,13 +33,13 @@ RATES = {
 @pytest.mark.parametrize("case", RATES)
 def test_rates(case: str) -> None:
     prices, shares, hourly, missing = RATES[case]
-    assert rate(prices, shares, NOW) == Rate(hourly, frozenset(missing))
+    assert compute_rate(prices, shares, NOW) == HourlyRate(hourly, frozenset(missing))
 
 
 def test_the_table_of_the_guide(tmp_path: Path) -> None:
     guide = (Path(__file__).parents[4] / "docs" / "how-to/costs.md").read_text()
     (tmp_path / "config.toml").write_text(guide.split("```toml")[1].split("```")[0])
-    assert rate(load(tmp_path).prices, [SPOT], NOW).hourly == pytest.approx(2 * 1.2 + 8 * 0.04)
+    assert compute_rate(load_server_settings(tmp_path).prices, [SPOT], NOW).hourly == pytest.approx(2 * 1.2 + 8 * 0.04)
 
 
 @pytest.mark.parametrize(
@@ -54,4 +54,4 @@ def test_the_table_of_the_guide(tmp_path: Path) -> None:
 def test_bad_rows(tmp_path: Path, row: str, problem: str) -> None:
     (tmp_path / "config.toml").write_text(f"[[prices]]\n{row}")
     with pytest.raises(SettingsError, match=problem):
-        load(tmp_path)
+        load_server_settings(tmp_path)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.model.absence import Absence, Missing
+from orchestrator.core.model.absence import AbsenceKind, GroupAbsence
 from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.model.states import AttemptState as A
 from orchestrator.core.model.states import JobState as S
@@ -23,16 +23,16 @@ def test_absence_must_last() -> None:
 @pytest.mark.parametrize(
     ("before", "last", "missing", "over_s"),
     [
-        (running(), attempt(), Missing.LOCAL_RAY, 3),
-        (running(), attempt(), Missing.RAY, 75),
-        (running(), attempt(), Missing.NODE, 25),
-        (job(S.STARTING, attempt=1), attempt(A.PLANNED), Missing.LOCAL_RAY, 3),
-        (job(S.STARTING, attempt=1), attempt(A.PLANNED), Missing.RAY, 75),
-        (job(S.STARTING, attempt=1), attempt(A.PLANNED), Missing.NODE, 25),
+        (running(), attempt(), AbsenceKind.LOCAL_RAY, 3),
+        (running(), attempt(), AbsenceKind.RAY, 75),
+        (running(), attempt(), AbsenceKind.NODE, 25),
+        (job(S.STARTING, attempt=1), attempt(A.PLANNED), AbsenceKind.LOCAL_RAY, 3),
+        (job(S.STARTING, attempt=1), attempt(A.PLANNED), AbsenceKind.RAY, 75),
+        (job(S.STARTING, attempt=1), attempt(A.PLANNED), AbsenceKind.NODE, 25),
     ],
 )
 def test_a_new_ray_does_not_know_the_group_and_it_is_over_when_its_ranks_are(
-    before: Job, last: Attempt, missing: Missing, over_s: float
+    before: Job, last: Attempt, missing: AbsenceKind, over_s: float
 ) -> None:
     step = look(before, last, absent(missing))
     for seconds in (1.0, over_s - 0.1):
@@ -45,9 +45,9 @@ def test_a_new_ray_does_not_know_the_group_and_it_is_over_when_its_ranks_are(
     assert (again.job.state, again.attempt and again.attempt.state) == (S.PENDING, A.ENDED)
 
 
-@pytest.mark.parametrize(("missing", "over_s"), [(Missing.RAY, 75), (Missing.NODE, 25)])
+@pytest.mark.parametrize(("missing", "over_s"), [(AbsenceKind.RAY, 75), (AbsenceKind.NODE, 25)])
 @pytest.mark.parametrize("outcome", [Outcome.LOST, Outcome.STOPPED, Outcome.FAILED, None])
-def test_removal_completes_only_when_unreachable_ranks_have_ended(missing: Missing, over_s: float, outcome: Outcome | None) -> None:
+def test_removal_completes_only_when_unreachable_ranks_have_ended(missing: AbsenceKind, over_s: float, outcome: Outcome | None) -> None:
     step = look(running(), attempt(A.REMOVING, outcome=outcome, reason="UserError"), absent(missing), removed=True)
     for seconds in (1.0, over_s - 0.1):
         step = look(step.job, step.attempt, absent(missing, seconds), now=NOW + seconds)
@@ -62,15 +62,15 @@ def test_removal_completes_only_when_unreachable_ranks_have_ended(missing: Missi
 
 def test_a_success_waits_for_no_node_that_has_left() -> None:
     done = attempt(A.REMOVING, outcome=Outcome.SUCCEEDED)
-    assert look(running(), done, absent(Missing.NODE), removed=True).job.state is S.SUCCEEDED, "all its ranks have ended"
+    assert look(running(), done, absent(AbsenceKind.NODE), removed=True).job.state is S.SUCCEEDED, "all its ranks have ended"
 
 
 @pytest.mark.parametrize("last", [attempt(A.PLANNED), attempt(A.ENDING)])
 def test_a_cancelled_group_that_ray_has_forgotten_is_cancelled_when_its_ranks_are_over(last: Attempt) -> None:
-    step = look(job(S.CANCELLING, **CANCEL), last, replace(absent(Missing.RAY), in_state_s=3600.0))
+    step = look(job(S.CANCELLING, **CANCEL), last, replace(absent(AbsenceKind.RAY), in_state_s=3600.0))
     assert (step.job.state, step.actions) == (S.CANCELLING, (REMOVE,))
     for seconds, state in ((1.0, S.CANCELLING), (74.0, S.CANCELLING), (77.0, S.CANCELLED)):
-        step = look(step.job, step.attempt, absent(Missing.RAY, seconds), removed=True, now=NOW + seconds)
+        step = look(step.job, step.attempt, absent(AbsenceKind.RAY, seconds), removed=True, now=NOW + seconds)
         assert step.job.state is state
 
 
@@ -95,6 +95,6 @@ def test_silence_is_reported_once_and_then_cleared() -> None:
 def test_a_job_does_not_run_forever_in_a_cluster_that_is_gone() -> None:
     away = replace(UNKNOWN, problem="ray: away since then: nobody listens")
     for seconds, state in ((0.0, S.RUNNING), (74.0, S.RUNNING), (76.0, S.RECOVERING)):
-        step = look(running(unreachable_since=NOW - 9999), attempt(), replace(away, absence=Absence(Missing.RAY, seconds)))
+        step = look(running(unreachable_since=NOW - 9999), attempt(), replace(away, absence=GroupAbsence(AbsenceKind.RAY, seconds)))
         assert (step.job.state, step.job.reason, step.job.unreachable_since) == (state, "Unreachable", NOW - 9999)
     assert "its ranks have ended; it is placed again when a cluster is available (ray: away" in step.job.message

@@ -9,15 +9,15 @@ import pytest
 
 from orchestrator.core.actions import EndGroup
 from orchestrator.core.lifecycle.inactive_jobs import waiting_since
-from orchestrator.core.lifecycle.kept_snapshots import tend_snapshots
+from orchestrator.core.lifecycle.kept_snapshots import update_snapshot_site
 from orchestrator.core.lifecycle.preemptibility import BREAK_S, EXCUSED_S, has_overstayed
 from orchestrator.core.lifecycle.transitions import END_MARGIN_S, NEVER_ANSWERED_S
-from orchestrator.core.model.claims import SnapshotSite, Turn
-from orchestrator.core.model.entities import World
+from orchestrator.core.model.claims import SchedulingStatus, SnapshotSite
+from orchestrator.core.model.entities import ClusterView
 from orchestrator.core.model.states import AttemptState as A
-from orchestrator.core.model.states import Desired
+from orchestrator.core.model.states import DesiredJobState
 from orchestrator.core.model.states import JobState as S
-from orchestrator.core.placement.requests import holder
+from orchestrator.core.placement.requests import build_running_job
 from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, SILENT, attempt, job, seen, spec
 from workers.contract.messages import Origin, Outcome, RankReport, RankState
@@ -104,7 +104,7 @@ def test_time_that_a_job_is_suspended_does_not_count_as_its_run() -> None:
     rests = job(
         S.SUSPENDED,
         reason="Suspended",
-        desired=Desired.SUSPEND,
+        desired=DesiredJobState.SUSPEND,
         spec=hour,
         started_at=NOW - 3000,
         suspended_at=NOW - 2000,
@@ -112,7 +112,7 @@ def test_time_that_a_job_is_suspended_does_not_count_as_its_run() -> None:
         attempt=1,
     )
     assert not look(rests, attempt(A.ENDED), None, now=NOW + 90_000).changed
-    back = look(replace(rests, desired=Desired.RUN), attempt(A.ENDED, ended_at=NOW - 2001), None).job
+    back = look(replace(rests, desired=DesiredJobState.RUN), attempt(A.ENDED, ended_at=NOW - 2001), None).job
     assert (back.state, back.suspended_at, back.suspended_s, back.resumed_at) == (S.PENDING, None, 2500.0, NOW)
     assert waiting_since(back, attempt(A.ENDED, ended_at=NOW - 2001)) == NOW, "it does not pass those that have waited meanwhile"
     trains = replace(back, state=S.RUNNING)
@@ -168,7 +168,7 @@ def test_only_a_suspend_waits_for_storage_without_a_deadline(facts: dict[str, An
 @pytest.mark.parametrize("state", [A.ACTIVE, A.ENDING])
 def test_the_scheduler_does_not_count_on_a_job_that_waits_for_storage(state: A) -> None:
     waits = replace(running(), reason="StorageUnavailable")
-    held = holder(waits, attempt(state), World((waits,), {}, {}, nodes=None), {}, NOW)
+    held = build_running_job(waits, attempt(state), ClusterView((waits,), {}, {}, nodes=None), {}, NOW)
     assert (held.leaving, held.refused) == (False, True)
 
 
@@ -183,13 +183,13 @@ def test_the_scheduler_does_not_count_on_a_job_that_waits_for_storage(state: A) 
     ],
 )
 def test_how_long_an_outage_keeps_other_jobs_out(reason: str, first_s: float, last_s: float, waits: bool, must_leave: bool) -> None:
-    before = replace(running(), reason=reason, turn=Turn(unable_to_save=(NOW - first_s, NOW - last_s)))
+    before = replace(running(), reason=reason, turn=SchedulingStatus(unable_to_save=(NOW - first_s, NOW - last_s)))
     assert has_overstayed(look(before, attempt(), seen(waits_for_storage=waits)).job, NOW) is must_leave
 
 
 @pytest.mark.parametrize("unsaved", ["step 40: the checkpoint is damaged", None])
 @pytest.mark.parametrize("reason", ["Preempted", "SuspendRequested"])
 def test_a_job_that_leaves_keeps_the_snapshots_that_it_could_not_save(unsaved: str | None, reason: str) -> None:
-    before = replace(running(), turn=Turn(site=SnapshotSite(1, 0, ("a",))))
+    before = replace(running(), turn=SchedulingStatus(site=SnapshotSite(1, 0, ("a",))))
     step = look(before, attempt(A.ENDING, reason=reason), ended(Outcome.STOPPED, reason="Stopped", unsaved=unsaved))
-    assert [action.keep_snapshots for action in tend_snapshots(step, (), NOW).actions] == [bool(unsaved)]
+    assert [action.keep_snapshots for action in update_snapshot_site(step, (), NOW).actions] == [bool(unsaved)]

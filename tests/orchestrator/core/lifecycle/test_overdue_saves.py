@@ -9,10 +9,10 @@ import pytest
 
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.report import StepTimes
-from orchestrator.core.actions import JobStep
-from orchestrator.core.insights.job_warnings import of_job
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.insights.job_warnings import select_job_warnings
 from orchestrator.core.lifecycle.report_validation import EVENT_REASONS
-from orchestrator.core.notifications.messages import about_job
+from orchestrator.core.notifications.messages import build_job_notifications
 from tests.orchestrator.decisions import look, running
 from tests.orchestrator.make import NOW, attempt, seen, spec
 from workers.contract.messages import RankReport, RankState, SafeSteps, SaveProgress
@@ -32,9 +32,9 @@ def train(
     nodes: int = 2,
     level: ProtectionLevel = ProtectionLevel.SNAPSHOTS,
     **checkpoint: Any,
-) -> list[JobStep]:
+) -> list[JobUpdate]:
     """Return the decisions with events. Reports are an hour apart, which must not matter."""
-    decided, found = JobStep(running(spec=spec(checkpoint=checkpoint)), attempt()), []
+    decided, found = JobUpdate(running(spec=spec(checkpoint=checkpoint)), attempt()), []
     for version, step in enumerate(steps, 1):
         facts = {"safe": SafeSteps(step, memory(step), peers(step)), "recent_times": StepTimes(9, 9.0, checkpoint=stall_s)}
         ranks = tuple(RankReport(n, n, f"n{n}", 0, 0, 1, RankState.RUNNING, step_seconds=step_s, **facts) for n in range(nodes))
@@ -85,16 +85,16 @@ def test_episodes(facts: dict[str, Any], event_steps: list[int]) -> None:
 
 def test_the_owner_learns_the_risk_and_the_end() -> None:
     begun, ended = train(stored=stops(100, 700))
-    (notice,) = about_job(begun)
+    (notice,) = build_job_notifications(begun)
     assert "its checkpoints are overdue. If the nodes lose their memory, it repeats 220 steps" in notice.text
-    assert [of_job(each.job, begun.events)[0].message.startswith("This is over") for each in (begun, ended)] == [False, True]
-    assert about_job(ended) == []
+    assert [select_job_warnings(each.job, begun.events)[0].message.startswith("This is over") for each in (begun, ended)] == [False, True]
+    assert build_job_notifications(ended) == []
     assert not {"SavingOverdue", "SavingResumed"} & EVENT_REASONS  # a job cannot forge them
 
 
 def test_overdue_parity_does_not_hide_overdue_checkpoints() -> None:
     parity, both = train(peers=stops(100), stored=stops(600))
-    (first,), (second,) = about_job(parity), about_job(both)
+    (first,), (second,) = build_job_notifications(parity), build_job_notifications(both)
     assert "its checkpoints and its copies" in second.text
     assert first.episode != second.episode
-    assert not any("This is over" in warning.message for warning in of_job(both.job, parity.events + both.events))
+    assert not any("This is over" in warning.message for warning in select_job_warnings(both.job, parity.events + both.events))

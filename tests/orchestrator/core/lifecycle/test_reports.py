@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.verification import Verification
-from orchestrator.core.actions import JobStep
-from orchestrator.core.lifecycle.group_spec import group_spec
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.lifecycle.group_spec import build_group_spec
 from orchestrator.core.lifecycle.transitions import decide_job
 from orchestrator.core.model.claims import SnapshotSite
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, seen, spec
 from workers.contract.messages import (
     TERM_NUMBERS,
@@ -39,7 +39,7 @@ class TrainingJob:
         self.job: Job = job(JobState.RUNNING, attempt=1, started_at=NOW - 40, generation=2)
         self.attempt: Attempt = attempt(generation=2)
 
-    def report(self, phase: GroupPhase = GroupPhase.RUNNING, **changes: Any) -> JobStep:
+    def report(self, phase: GroupPhase = GroupPhase.RUNNING, **changes: Any) -> JobUpdate:
         view = seen(phase, version=self.attempt.report_version + 1, **changes)
         step = decide_job(self.job, self.attempt, view, False, NOW, ROOTS)
         assert step.attempt is not None
@@ -147,7 +147,7 @@ def test_counted_steps_outlive_a_lost_attempt(loaded: int | None, counted: int, 
     training = TrainingJob()
     training.report(GroupPhase.ENDED, counted_step=40, outcome=Outcome.LOST)
     training.job, training.attempt = replace(training.job, attempt=2), attempt(number=2)
-    assert group_spec(training.job, training.attempt, ROOTS).prior_counted_step == 40
+    assert build_group_spec(training.job, training.attempt, ROOTS).prior_counted_step == 40
     (closed,) = training.report(attempt=2, counted_step=counted, resumed_step=loaded, started_at=NOW + 9).incidents
     assert (closed.last_step, (closed.lost_steps, closed.recovery_seconds)) == (40, figures)
 
@@ -205,14 +205,14 @@ def test_a_verdict_that_cannot_come_is_unverified() -> None:
 @pytest.mark.parametrize(
     ("mode", "verdict", "outcome", "desired"),
     [
-        ("pause", Verification.DIFFERS, None, Desired.SUSPEND),
-        ("pause", Verification.DIFFERS, Outcome.LOST, Desired.SUSPEND),
-        ("pause", Verification.DIFFERS, Outcome.SUCCEEDED, Desired.RUN),
-        ("pause", Verification.UNVERIFIED, None, Desired.RUN),
-        ("warn", Verification.DIFFERS, None, Desired.RUN),
+        ("pause", Verification.DIFFERS, None, DesiredJobState.SUSPEND),
+        ("pause", Verification.DIFFERS, Outcome.LOST, DesiredJobState.SUSPEND),
+        ("pause", Verification.DIFFERS, Outcome.SUCCEEDED, DesiredJobState.RUN),
+        ("pause", Verification.UNVERIFIED, None, DesiredJobState.RUN),
+        ("warn", Verification.DIFFERS, None, DesiredJobState.RUN),
     ],
 )
-def test_when_a_resume_pauses_the_job(mode: str, verdict: Verification, outcome: Outcome | None, desired: Desired) -> None:
+def test_when_a_resume_pauses_the_job(mode: str, verdict: Verification, outcome: Outcome | None, desired: DesiredJobState) -> None:
     training = TrainingJob()
     training.job = replace(training.job, spec=spec(restart={"verification": mode}))
     assert training.report(resumes=(ResumeResult(2, verdict),), outcome=outcome).job.desired is desired

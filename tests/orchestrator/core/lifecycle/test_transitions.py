@@ -9,17 +9,17 @@ import pytest
 
 from keepstep.protocol.report import Source
 from orchestrator.core.actions import CreateGroup, ReviseGroup
-from orchestrator.core.lifecycle.group_spec import group_spec
-from orchestrator.core.lifecycle.inactive_jobs import place
-from orchestrator.core.lifecycle.lost_attempts import budgets
-from orchestrator.core.lifecycle.transitions import START_MARGIN_S, decide_job, taken_down
-from orchestrator.core.model.absence import Absence, Missing
-from orchestrator.core.model.claims import Turn
+from orchestrator.core.lifecycle.group_spec import build_group_spec
+from orchestrator.core.lifecycle.inactive_jobs import place_job
+from orchestrator.core.lifecycle.lost_attempts import count_budget_use
+from orchestrator.core.lifecycle.transitions import START_MARGIN_S, decide_job, record_takedown
+from orchestrator.core.model.absence import AbsenceKind, GroupAbsence
+from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.entities import Attempt, GroupView, Job
 from orchestrator.core.model.states import AttemptState as A
-from orchestrator.core.model.states import Desired
+from orchestrator.core.model.states import DesiredJobState
 from orchestrator.core.model.states import JobState as S
-from orchestrator.core.scheduling.outcomes import Placement
+from orchestrator.core.scheduling.outcomes import JobPlacement
 from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, SILENT, UNKNOWN, attempt, job, seen, spec
 from workers.contract.group_spec import Success
@@ -57,7 +57,7 @@ PLANNED, ACTIVE = attempt(A.PLANNED), attempt()
 CANCELLING, TRAINING, LEAVES = (S.CANCELLING, "CancelRequested"), (S.RUNNING, "Training"), (A.REMOVING, REMOVE)
 SUSPENDING = (S.RUNNING, "SuspendRequested")
 RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, ...]]] = [
-    ("cancel while it waits", job(desired=Desired.CANCEL), None, None, False, (S.CANCELLED, "Cancelled", None)),
+    ("cancel while it waits", job(desired=DesiredJobState.CANCEL), None, None, False, (S.CANCELLED, "Cancelled", None)),
     ("cancel between attempts", job(**CANCEL), attempt(A.ENDED), None, False, (S.CANCELLED, "Cancelled", A.ENDED)),
     ("waits on", job(), None, None, False, (S.PENDING, "Submitted", None)),
     ("the group is not there yet", STARTING, PLANNED, ABSENT, False, (S.STARTING, "Submitted", A.PLANNED, "create")),
@@ -79,7 +79,7 @@ RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, .
     ("cancel of a silent group", ASKED, ACTIVE, SILENT, False, (*CANCELLING, A.ENDING, END)),
     ("cancelled, but it had succeeded", ASKED, ACTIVE, ended(Outcome.SUCCEEDED), False, (*TRAINING, *LEAVES)),
     ("cancelled while a lost one is removed", ASKED, attempt(A.REMOVING, outcome=Outcome.LOST), ABSENT, True, (*CANCELLING, *LEAVES)),
-    ("suspend while it waits", job(desired=Desired.SUSPEND), None, None, False, (S.SUSPENDED, "Suspended", None)),
+    ("suspend while it waits", job(desired=DesiredJobState.SUSPEND), None, None, False, (S.SUSPENDED, "Suspended", None)),
     ("suspend between attempts", job(**SUSPEND), attempt(A.ENDED), None, False, (S.SUSPENDED, "Suspended", A.ENDED)),
     ("suspended, waits on", job(S.SUSPENDED, **SUSPEND), attempt(A.ENDED), None, False, (S.SUSPENDED, "Suspended", A.ENDED)),
     ("suspended, resumed", job(S.SUSPENDED, attempt=1), attempt(A.ENDED), None, False, (S.PENDING, "Resumed", A.ENDED)),
@@ -220,7 +220,7 @@ def test_an_incident_closes_also_when_its_successor_trained_unseen() -> None:
 def test_earlier_losses_and_planned_stops_do_not_fail_a_job_that_made_progress() -> None:
     before = running(attempt=4, best_step=9000, stalled=3)
     trained = attempt(number=4, prior_best_step=10)
-    down = taken_down(before, trained, NOW)
+    down = record_takedown(before, trained, NOW)
     assert down is not None
     again = look(down.job, down.attempt, ABSENT, removed=True)
     assert (again.job.state, again.job.stalled) == (S.PENDING, 0)
@@ -239,7 +239,7 @@ def test_a_group_that_vanishes_in_a_recovery_leaves_the_record_of_the_failure_as
 
 @pytest.mark.parametrize(("before", "last"), [(running(best_step=40), attempt()), (job(S.STARTING, attempt=1), attempt(A.PLANNED))])
 def test_a_cluster_that_is_ended_on_purpose_costs_a_job_nothing(before: Job, last: Attempt) -> None:
-    step = taken_down(before, last, NOW)
+    step = record_takedown(before, last, NOW)
     assert step is not None
     assert short(step) == (S.RECOVERING, "TakenDown", A.REMOVING)
     again = look(step.job, step.attempt, ABSENT, removed=True)
@@ -252,7 +252,7 @@ def test_a_cluster_that_is_ended_on_purpose_costs_a_job_nothing(before: Job, las
     [(job(S.PENDING), None), (ASKED, attempt(A.ENDING)), (RUNNING, attempt(A.REMOVING))],
 )
 def test_a_job_that_is_not_running_is_not_taken_down(before: Job, last: Attempt | None) -> None:
-    assert taken_down(before, last, NOW) is None
+    assert record_takedown(before, last, NOW) is None
 
 
 @pytest.mark.parametrize(("all_ranks_ended", "reason"), [(True, "Resumed"), (False, "NotRemoved")])
@@ -260,7 +260,7 @@ def test_after_down_a_job_waits_only_if_old_ranks_may_run(all_ranks_ended: bool,
     last = attempt(A.REMOVING, outcome=Outcome.STOPPED, reason="TakenDown")
     last = replace(last, intake=replace(last.intake, all_ranks_ended=all_ranks_ended))
     before = replace(running(), state=S.RECOVERING, spec=spec(resources={"nodes": 2}))
-    new_ray = replace(ABSENT, absence=Absence(Missing.RAY))
+    new_ray = replace(ABSENT, absence=GroupAbsence(AbsenceKind.RAY))
     assert decide_job(before, last, new_ray, True, NOW, ROOTS).job.reason == reason
 
 
@@ -336,7 +336,7 @@ def test_an_outcome_counts_whatever_its_version() -> None:
 
 def test_a_new_attempt_continues_the_counts() -> None:
     before = job(attempt=1, generation=4, best_step=30, failures=INFRA, spec=spec(bundle="a" * 64, timeouts={"hang_s": 9, "silence_s": 7}))
-    step = place(before, attempt(A.ENDED), Placement((NodePlace(0, "n7"),)), NOW, ROOTS)
+    step = place_job(before, attempt(A.ENDED), JobPlacement((NodePlace(0, "n7"),)), NOW, ROOTS)
     assert short(step) == (S.STARTING, "Placed", A.PLANNED, "create")
     (create,) = step.actions
     assert isinstance(create, CreateGroup)
@@ -352,7 +352,7 @@ def test_a_new_attempt_continues_the_counts() -> None:
 
 def test_two_attempts_at_once_are_impossible() -> None:
     with pytest.raises(AssertionError, match="has not ended"):
-        place(job(attempt=1), attempt(A.REMOVING), Placement(()), NOW, ROOTS)
+        place_job(job(attempt=1), attempt(A.REMOVING), JobPlacement(()), NOW, ROOTS)
 
 
 def test_a_failed_removal_is_reported_only_for_an_active_job() -> None:
@@ -368,7 +368,7 @@ def test_a_failed_removal_is_reported_only_for_an_active_job() -> None:
 
 def test_a_final_job_stays_as_it_is() -> None:
     for state in (S.SUCCEEDED, S.FAILED, S.CANCELLED):
-        step = look(job(state, desired=Desired.CANCEL), attempt(A.ENDED), None)
+        step = look(job(state, desired=DesiredJobState.CANCEL), attempt(A.ENDED), None)
         assert not step.changed
         step = look(job(state), attempt(A.REMOVING), ABSENT, removed=True)
         assert (step.job.state, step.attempt and step.attempt.state) == (state, A.ENDED)
@@ -377,7 +377,7 @@ def test_a_final_job_stays_as_it_is() -> None:
 def test_each_budget_reports_its_own_failures() -> None:
     kinds = [FailureClass.USER, FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN, FailureClass.OUT_OF_MEMORY]
     failures = (*(Failure(NOW - 60, k, "x", "x", 1) for k in kinds), Failure(NOW - 90_000, FailureClass.USER, "x", "old", 1))
-    reported = budgets(job(failures=failures, spec=spec(restart={"max_user_errors": 2, "max_infrastructure": 9})), NOW)
+    reported = count_budget_use(job(failures=failures, spec=spec(restart={"max_user_errors": 2, "max_infrastructure": 9})), NOW)
     assert reported == {
         FailureClass.USER: (1, 2),
         FailureClass.OUT_OF_MEMORY: (1, 3),
@@ -388,7 +388,7 @@ def test_each_budget_reports_its_own_failures() -> None:
 
 def test_success_criteria_reach_the_group() -> None:
     asked = spec(success={"steps": 500, "files": ["out.pt"]}, restart={"stop_on_nan": True})
-    made = group_spec(job(attempt=1, spec=asked), attempt(), ROOTS)
+    made = build_group_spec(job(attempt=1, spec=asked), attempt(), ROOTS)
     assert (made.success, made.restart.stop_on_nan) == (Success(500, ("out.pt",)), True)
 
 
@@ -400,5 +400,5 @@ def test_a_run_that_has_finished_is_not_over_its_time() -> None:
 
 
 def test_a_change_reaches_a_group_that_waits_for_storage() -> None:
-    step = look(running(turn=Turn(revision=1)), attempt(), seen(GroupPhase.RECOVERING, waits_for_storage=True, revision=0))
+    step = look(running(turn=SchedulingStatus(revision=1)), attempt(), seen(GroupPhase.RECOVERING, waits_for_storage=True, revision=0))
     assert [type(action) for action in step.actions] == [ReviseGroup]

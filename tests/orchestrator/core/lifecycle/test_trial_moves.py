@@ -9,11 +9,11 @@ import pytest
 
 from keepstep.protocol.report import StepTimes
 from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.lifecycle.reports import learn
-from orchestrator.core.lifecycle.trial_moves import find_unwanted
+from orchestrator.core.lifecycle.reports import apply_report
+from orchestrator.core.lifecycle.trial_moves import find_unwanted_node
 from orchestrator.core.model.states import JobState
-from orchestrator.core.model.workloads import Rules
-from orchestrator.core.placement.requests import waiting_request
+from orchestrator.core.model.workloads import SchedulerConfig
+from orchestrator.core.placement.requests import build_waiting_request
 from tests.orchestrator.core.nodes.fleet import failure
 from tests.orchestrator.make import NOW, attempt, job, report
 from workers.contract.messages import FailureClass, GroupEvent, NodePlace, NodeReport, RankReport, RankState
@@ -38,7 +38,7 @@ class Training:
             self.seconds += 10
             d = JobDecision(self.job, attempt(nodes=places), NOW + self.seconds)
             sheet = Timesheet({Bucket.PRODUCTIVE: self.seconds}, steps=self.seconds)
-            learn(d, report(ranks=tuple(ranks), timesheet=sheet, nodes=NodeReport(indexes, len(places), lineup=indexes), **news))
+            apply_report(d, report(ranks=tuple(ranks), timesheet=sheet, nodes=NodeReport(indexes, len(places), lineup=indexes), **news))
             self.job, self.attempt = d.job, d.attempt
             self.events += [f"{event.reason}: {event.message}" for event in d.step().events]
 
@@ -50,7 +50,7 @@ class Training:
 
     @property
     def unwanted(self) -> str:
-        index = find_unwanted(self.job, self.attempt, NOW + self.seconds)
+        index = find_unwanted_node(self.job, self.attempt, NOW + self.seconds)
         return "" if index is None else self.nodes[index]
 
     @property
@@ -81,7 +81,7 @@ def test_which_crashes_move_a_job(nodes: str, crashes: str, changes: dict[str, A
     training = Training(nodes)
     training.crash(crashes, **changes)
     assert (training.unwanted, len(training.events)) == (unwanted, len(unwanted))
-    assert waiting_request(training.job, None, Rules(), NOW).avoided == set(unwanted)
+    assert build_waiting_request(training.job, None, SchedulerConfig(), NOW).avoided == set(unwanted)
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ def test_a_job_without_snapshots_moves_only_at_a_failure() -> None:
     assert not training.events
     training.crash("bbb")
     assert (training.unwanted, training.count("at its next failure")) == ("b", 1)
-    assert find_unwanted(training.job, training.attempt, NOW + 7200) is None
+    assert find_unwanted_node(training.job, training.attempt, NOW + 7200) is None
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from dataclasses import replace
 from typing import Any
 
 from orchestrator.core.model.entities import Job
-from orchestrator.core.nodes.advice import Advice, advise
-from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
-from orchestrator.core.nodes.records import Alarms, NodeChange, NodeEvent, NodeRecord, Submitter
+from orchestrator.core.nodes.advice import NodeAdvice, explain_node
+from orchestrator.core.nodes.plan import NodePlan, NodePlanInput, plan_nodes
+from orchestrator.core.nodes.records import ClusterAlarms, JobSubmitter, NodeChange, NodeEventRecord, NodeRecord
 from tests.orchestrator.make import NOW, node
 from workers.contract.health import CheckResult, CheckStatus, Condition, ConditionStatus, HealthAction, HealthReport, Severity
 from workers.contract.messages import FailureClass, FollowUp, Incident
@@ -31,13 +31,13 @@ class Fleet:
     """Nodes n0, n1, ... that have just passed their first check. Each job has its own project and user, unless ``submitters`` has it."""
 
     def __init__(self, size: int = 3, gpus: int = 0) -> None:
-        self.now, self.alarms, self.busy = NOW, Alarms(), set[str]()
+        self.now, self.alarms, self.busy = NOW, ClusterAlarms(), set[str]()
         self.nodes = {f"n{n}": node(f"n{n}", gpus=gpus) for n in range(size)}
         self.reports = dict.fromkeys(self.nodes, HealthReport((), "", NOW))
         self.records: dict[str, NodeRecord] = {}
-        self.events: list[NodeEvent] = []
+        self.events: list[NodeEventRecord] = []
         self.incidents: list[Incident] = []
-        self.submitters: dict[str, Submitter] = {}
+        self.submitters: dict[str, JobSubmitter] = {}
         self.jobs: list[Job] = []
         self.look()
         self.look(checked=dict.fromkeys(self.nodes, PASSED))
@@ -48,8 +48,8 @@ class Fleet:
         return self.records["n0"]
 
     @property
-    def advice(self) -> Advice:
-        return advise(self.n0, "n0" in self.busy, self.alarms, self.now)
+    def advice(self) -> NodeAdvice:
+        return explain_node(self.n0, "n0" in self.busy, self.alarms, self.now)
 
     @property
     def reasons(self) -> list[str]:
@@ -63,10 +63,10 @@ class Fleet:
         """Every pass gets all incidents again, like the first pass of a new server."""
         self.now += seconds
         incidents = list(enumerate(self.incidents, 1))
-        news["submitters"] = {one.job_id: Submitter(one.job_id, one.job_id) for one in self.incidents} | self.submitters
+        news["submitters"] = {one.job_id: JobSubmitter(one.job_id, one.job_id) for one in self.incidents} | self.submitters
         news["jobs"] = self.jobs
         plan = plan_nodes(
-            NodeWorld(self.records, [*self.nodes.values()], self.alarms, self.busy, self.reports, incidents, **news), self.now
+            NodePlanInput(self.records, [*self.nodes.values()], self.alarms, self.busy, self.reports, incidents, **news), self.now
         )
         self.records |= {change.record.name: change.record for change in plan.changes}
         self.records = {name: record for name, record in self.records.items() if record not in plan.forget}

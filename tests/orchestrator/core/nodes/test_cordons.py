@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.model.entities import NodeState, Wish, World
+from orchestrator.core.model.entities import ClusterView, NodeState, Wish
 from orchestrator.core.nodes import operator_requests
-from orchestrator.core.nodes.checks import FRESH_S, JOBS_WAIT_S, MAX_RETURNS, RETRY_S, awaits_first_check, jobs_wait
+from orchestrator.core.nodes.checks import FRESH_S, JOBS_WAIT_S, MAX_RETURNS, RETRY_S, awaits_first_check, is_blocking_jobs
 from orchestrator.core.nodes.records import DAY
 from orchestrator.core.placement.queue import decide_queue
-from orchestrator.errors import Refused
+from orchestrator.errors import RefusedError
 from tests.orchestrator.core.nodes.fleet import FAILED, PASSED, UNKNOWN, Fleet, fault
 from tests.orchestrator.make import NOW, job, node, spec
 from workers.contract.health import CheckResult, CheckStatus
@@ -50,7 +50,7 @@ def test_a_healed_node_returns_only_through_a_check_under_load() -> None:
     fleet.busy = {"n0"}
     fleet.report()
     assert fleet.n0.pending_check is None
-    fleet.ask(operator_requests.check, True)
+    fleet.ask(operator_requests.request_check, True)
     fleet.busy = set()
     fleet.checked(PASSED)  # a quick one
     for results, pause in ((UNKNOWN, RETRY_S), (FAILED, 2 * RETRY_S)):
@@ -67,11 +67,11 @@ def test_a_busy_node_repeats_a_check_that_had_no_result() -> None:
     fleet = Fleet(gpus=1)
     fleet.busy = {"n0"}
     for _ in range(2):
-        fleet.ask(operator_requests.check, True)
+        fleet.ask(operator_requests.request_check, True)
         fleet.checked(UNKNOWN)
     assert fleet.advice.status == "warning"
     fleet.look(2 * RETRY_S)
-    assert not jobs_wait(fleet.n0, fleet.now)
+    assert not is_blocking_jobs(fleet.n0, fleet.now)
     fleet.checked(PASSED)
     assert fleet.advice.status == "healthy"
 
@@ -79,14 +79,14 @@ def test_a_busy_node_repeats_a_check_that_had_no_result() -> None:
 def test_a_check_does_not_overrule_the_monitor() -> None:
     fleet = Fleet()
     fleet.report(fault())
-    fleet.ask(operator_requests.check, False)
+    fleet.ask(operator_requests.request_check, False)
     fleet.checked(PASSED)
     assert (fleet.n0.wish, "NodeUncordoned" in fleet.reasons) == ("draining", False)
 
 
 def test_a_persons_cordon_outlasts_a_fault_a_restart_and_a_check() -> None:
     fleet = Fleet()
-    fleet.ask(operator_requests.cordon, Wish.CORDONED)
+    fleet.ask(operator_requests.cordon_node, Wish.CORDONED)
     fleet.report(fault())
     assert (fleet.n0.wish, fleet.advice.why) == ("draining", "GPU 0 fell off the bus. Cordoned by ann: new fan.")
     fleet.nodes["n0"] = replace(node("another-id"), name="n0")
@@ -97,13 +97,13 @@ def test_a_persons_cordon_outlasts_a_fault_a_restart_and_a_check() -> None:
 
 def test_only_force_uncordons_a_sick_node_and_only_for_that_fault() -> None:
     fleet = Fleet()
-    fleet.ask(operator_requests.cordon, Wish.CORDONED)
+    fleet.ask(operator_requests.cordon_node, Wish.CORDONED)
     fleet.report(fault())
-    fleet.ask(operator_requests.uncordon, False)
+    fleet.ask(operator_requests.uncordon_node, False)
     assert (fleet.n0.manual, fleet.n0.wish) == (None, "draining")
-    with pytest.raises(Refused, match="keepstep node clear n0"):
-        fleet.ask(operator_requests.uncordon, False)
-    fleet.ask(operator_requests.uncordon, True)
+    with pytest.raises(RefusedError, match="keepstep node clear n0"):
+        fleet.ask(operator_requests.uncordon_node, False)
+    fleet.ask(operator_requests.uncordon_node, True)
     assert (fleet.advice.status, "force" in fleet.advice.next_step) == ("warning", True)
     fleet.report()
     fleet.report(fault())
@@ -120,7 +120,7 @@ def test_a_node_that_keeps_falling_sick_stays_out_and_asks_for_a_person() -> Non
         if returns < MAX_RETURNS:
             fleet.checked(PASSED)
     assert (fleet.n0.pending_check, "Have it serviced" in fleet.advice.remedy) == (None, True)
-    fleet.ask(operator_requests.check, False)
+    fleet.ask(operator_requests.request_check, False)
     fleet.checked(PASSED)
     assert not fleet.cordoned
 
@@ -143,7 +143,7 @@ def test_a_recent_pass_counts_and_only_gpu_jobs_wait_for_a_new_one(gpus: int) ->
     fleet.busy = {"n1"}
     fleet.look()
     assert (fleet.n0.pending_check.level, fleet.records["n1"].pending_check) == ("quick", None)
-    assert (jobs_wait(fleet.n0, fleet.now), jobs_wait(fleet.n0, fleet.now + JOBS_WAIT_S)) == (gpus > 0, False)
+    assert (is_blocking_jobs(fleet.n0, fleet.now), is_blocking_jobs(fleet.n0, fleet.now + JOBS_WAIT_S)) == (gpus > 0, False)
     fleet.checked(PASSED)
     assert fleet.events == []
 
@@ -186,7 +186,7 @@ def test_all_nodes_fall_sick(size: int, apart_s: float, cordoned: int, alarms: l
 def test_a_lost_node_is_forgotten_after_a_day_unless_it_is_cordoned(cordoned: bool) -> None:
     fleet = Fleet()
     if cordoned:
-        fleet.ask(operator_requests.cordon, Wish.CORDONED)
+        fleet.ask(operator_requests.cordon_node, Wish.CORDONED)
     fleet.nodes["n0"] = node("n0", state=NodeState.UNREACHABLE, conditions=("no heartbeat",))
     fleet.look()
     del fleet.nodes["n0"]
@@ -205,7 +205,7 @@ def test_a_server_process_leaves_the_record_of_its_machine_alone() -> None:
 
 def test_a_check_does_not_cost_a_large_job_its_reservation() -> None:
     large, small = job(id="large", spec=spec(resources={"nodes": 2, "cpus_per_node": 2}), created_at=NOW - DAY), job(id="small")
-    world = World((), {}, {}, (node("n0"), node("n1")), in_check=frozenset({"n1"}))
+    world = ClusterView((), {}, {}, (node("n0"), node("n1")), in_check=frozenset({"n1"}))
     assert "behind large" in decide_queue(world, [large, small], NOW).answers["small"].message
 
 
@@ -219,7 +219,7 @@ def test_a_check_does_not_cost_a_large_job_its_reservation() -> None:
 )
 def test_what_must_pass_after_a_gpu_failed_its_check(results: dict[str, str], returns: bool) -> None:
     fleet = Fleet()
-    fleet.ask(operator_requests.check, False)
+    fleet.ask(operator_requests.request_check, False)
     fleet.checked((replace(FAILED[0], name="gpu"),))
     fleet.look(RETRY_S)
     fleet.checked(tuple(CheckResult(name, CheckStatus(status), "") for name, status in results.items()))
@@ -245,10 +245,10 @@ def test_routine_checks_that_fail_one_by_one_trip_the_breaker() -> None:
 def test_old_requests_are_dropped() -> None:
     fleet = Fleet()
     fleet.report(fault())
-    fleet.ask(operator_requests.check, False)
-    fleet.ask(operator_requests.uncordon, True)
+    fleet.ask(operator_requests.request_check, False)
+    fleet.ask(operator_requests.uncordon_node, True)
     assert fleet.n0.pending_check is None
-    fleet.ask(operator_requests.clear, None)
+    fleet.ask(operator_requests.request_clear, None)
     del fleet.nodes["n0"]
     fleet.look()
     assert fleet.n0.pending_clear is None

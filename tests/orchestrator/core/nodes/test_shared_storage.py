@@ -13,12 +13,12 @@ import pytest
 from keepstep.reasons import Reason
 from orchestrator.adapters.storage import node_proofs
 from orchestrator.adapters.storage.location_check import MARKS
-from orchestrator.core.model.entities import World
+from orchestrator.core.model.entities import ClusterView
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.nodes.availability import apply_cordons
-from orchestrator.core.nodes.shared_storage import StorageProof, occasion
+from orchestrator.core.nodes.shared_storage import StorageProof, proof_trigger
 from orchestrator.core.placement.queue import decide_queue
-from orchestrator.core.plan import plan
+from orchestrator.core.plan import plan_jobs
 from tests.orchestrator.core.nodes.fleet import Fleet, failure
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, attempt, job, node, spec
 from workers.contract.messages import Failure, FailureClass, Outcome
@@ -33,7 +33,7 @@ class Cluster:
 
     def look(self) -> None:
         fleet = self.fleet
-        occasions = {name: occasion(fleet.records[name], fleet.reports[name]) for name in fleet.nodes}
+        occasions = {name: proof_trigger(fleet.records[name], fleet.reports[name]) for name in fleet.nodes}
         self.proofs = self.source.proofs([*fleet.nodes.values()], occasions)
         fleet.look(0, proofs=self.proofs)
 
@@ -47,7 +47,9 @@ class Cluster:
     @property
     def obstacle(self) -> str:
         """Why a job for all nodes waits; empty: it is placed."""
-        world = apply_cordons(World((), {}, {}, (*self.fleet.nodes.values(),)), self.fleet.records, self.fleet.now, proofs=self.proofs)
+        world = apply_cordons(
+            ClusterView((), {}, {}, (*self.fleet.nodes.values(),)), self.fleet.records, self.fleet.now, proofs=self.proofs
+        )
         return getattr(decide_queue(world, [job(id="a", spec=spec(resources={"nodes": 4}))], NOW).answers["a"], "message", "")
 
 
@@ -113,8 +115,8 @@ def test_a_start_that_failed_for_the_storage_costs_no_budget(lacking: str, charg
     paid = tuple(Failure(at=at, kind=FailureClass.INFRASTRUCTURE, cause="cannot_start", signature="", step=None) for at in (NOW - 90, NOW))
     lost = job(JobState.RECOVERING, attempt=1, failures=paid, stalled=2)
     ended, key = attempt(AttemptState.REMOVING, outcome=Outcome.LOST, reason=Reason.CANNOT_START), (lost.id, 1)
-    world = World((lost,), {lost.id: ended}, {key: ABSENT}, (), frozenset({key}), without_storage=frozenset({lacking}))
-    (step,) = plan(world, NOW, ROOTS).steps
+    world = ClusterView((lost,), {lost.id: ended}, {key: ABSENT}, (), frozenset({key}), without_storage=frozenset({lacking}))
+    (step,) = plan_jobs(world, NOW, ROOTS).steps
     assert (step.job.state, len(step.job.failures), step.job.stalled) == (JobState.PENDING, charged, charged)
 
 

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from keepstep.reasons import Reason
-from orchestrator.core.model.entities import NodeState, Wish, World
-from orchestrator.core.model.workloads import Rules
+from orchestrator.core.model.entities import ClusterView, NodeState, Wish
+from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.nodes.availability import apply_cordons, name_closed_nodes
-from orchestrator.core.notifications.messages import about_nodes
-from orchestrator.core.placement.requests import waiting_request
-from orchestrator.core.scheduling.outcomes import Waiting
+from orchestrator.core.notifications.messages import build_node_notifications
+from orchestrator.core.placement.requests import build_waiting_request
+from orchestrator.core.scheduling.outcomes import WaitExplanation
 from tests.orchestrator.core.nodes.fleet import Fleet
 from tests.orchestrator.make import NOW, job, node
 
@@ -29,7 +29,7 @@ def test_restarts_are_not_losses_whatever_the_server_sees_of_them(seen: tuple[No
         fleet.nodes["n0"] = replace(old, id=f"start{start}", stopped_ids=(old.id,))
         fleet.look()
     assert fleet.reasons == ["NodeShutdown", "NodeJoined"] * 4
-    assert (fleet.advice.status, fleet.n0.losses, fleet.n0.conditions, about_nodes(fleet.events)) == ("healthy", (), [], [])
+    assert (fleet.advice.status, fleet.n0.losses, fleet.n0.conditions, build_node_notifications(fleet.events)) == ("healthy", (), [], [])
     fleet.nodes["n0"] = replace(fleet.nodes["n0"], state=NodeState.UNREACHABLE)
     fleet.look()
     assert fleet.reasons[-1] == "NodeLost"
@@ -38,13 +38,13 @@ def test_restarts_are_not_losses_whatever_the_server_sees_of_them(seen: tuple[No
 @pytest.mark.parametrize(("stops", "draining"), [("a", ["a"]), ("head", ["head", "a", "b"])])
 def test_only_the_head_drains_other_nodes(stops: str, draining: list[str]) -> None:
     nodes = tuple(replace(node(one), name="machine", head=one == "head", shuts_down=one == stops) for one in ("head", "a", "b"))
-    assert [one.id for one in apply_cordons(World((), {}, {}, nodes), {}, NOW).nodes if one.wish is Wish.DRAINING] == draining
+    assert [one.id for one in apply_cordons(ClusterView((), {}, {}, nodes), {}, NOW).nodes if one.wish is Wish.DRAINING] == draining
 
 
 @pytest.mark.parametrize(("stops", "who"), [("a", "node a"), ("head", "the cluster's head")])
 def test_a_waiting_job_names_the_shutdown(stops: str, who: str) -> None:
     nodes = tuple(replace(node(one), name=one, head=one == "head", shuts_down=one == stops) for one in ("head", "a", "b"))
-    world, waiting = apply_cordons(World((), {}, {}, nodes), {}, NOW), job()
-    request = waiting_request(waiting, None, Rules(), 0.0)
-    answers = name_closed_nodes({waiting.id: Waiting(Reason.WAITING_FOR_NODES, "no room")}, [request], world)
-    assert answers[waiting.id] == Waiting(Reason.WAITING_FOR_NODES, f"{who} is shutting down; no room")
+    world, waiting = apply_cordons(ClusterView((), {}, {}, nodes), {}, NOW), job()
+    request = build_waiting_request(waiting, None, SchedulerConfig(), 0.0)
+    answers = name_closed_nodes({waiting.id: WaitExplanation(Reason.WAITING_FOR_NODES, "no room")}, [request], world)
+    assert answers[waiting.id] == WaitExplanation(Reason.WAITING_FOR_NODES, f"{who} is shutting down; no room")

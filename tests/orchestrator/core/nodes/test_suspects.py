@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from orchestrator.core.lifecycle.lost_attempts import MIN_RELAUNCHES
-from orchestrator.core.model.entities import World
+from orchestrator.core.model.entities import ClusterView
 from orchestrator.core.nodes import operator_requests
 from orchestrator.core.nodes.availability import apply_cordons
 from orchestrator.core.nodes.checks import PROBATION_S
-from orchestrator.core.nodes.records import DAY, Submitter
+from orchestrator.core.nodes.records import DAY, JobSubmitter
 from orchestrator.core.nodes.suspects import gives_strike
 from orchestrator.core.placement.queue import decide_queue
-from orchestrator.core.scheduling.outcomes import Placement, Waiting
+from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from tests.orchestrator.core.nodes.fleet import FAILED, PASSED, UNKNOWN, Fleet, failure
 from tests.orchestrator.make import job as new_job
 from tests.orchestrator.make import spec
@@ -72,9 +72,9 @@ def test_when_strikes_cordon(size: int, jobs: str, apart_days: float, cause: str
     assert (fleet.advice.status, fleet.reasons.count("Strike")) == (status, len(jobs))
 
 
-def place(fleet: Fleet, project: str) -> Placement | Waiting:
+def place(fleet: Fleet, project: str) -> JobPlacement | WaitExplanation:
     """Return the scheduler's answer to a job of one node."""
-    world = apply_cordons(World((), {}, {}, tuple(fleet.nodes.values())), fleet.records, fleet.now)
+    world = apply_cordons(ClusterView((), {}, {}, tuple(fleet.nodes.values())), fleet.records, fleet.now)
     (answer,) = decide_queue(world, [new_job(project=project, spec=spec(resources={"nodes": 1}))], fleet.now).answers.values()
     return answer
 
@@ -91,9 +91,9 @@ def test_the_only_free_node_does_not_get_a_jobs_last_attempt() -> None:
     fleet.checked(PASSED)
     assert (fleet.cordoned, fleet.advice.why) == ([], "A job could not start on it in 3 attempts.")
     assert place(fleet, "a").message.startswith("node n0 is avoided, because jobs of this project could not start there; ")
-    assert isinstance(place(fleet, "b"), Placement)
+    assert isinstance(place(fleet, "b"), JobPlacement)
     del fleet.nodes["n1"]
-    assert isinstance(place(fleet, "a"), Placement)
+    assert isinstance(place(fleet, "a"), JobPlacement)
 
 
 def test_a_node_without_the_storage_is_cordoned_for_one_person() -> None:
@@ -107,7 +107,7 @@ def test_a_node_without_the_storage_is_cordoned_for_one_person() -> None:
 def in_check() -> Fleet:
     """Two jobs of one person have crashed on n0, which now gets a check under load."""
     fleet = Fleet()
-    fleet.submitters = dict.fromkeys("ab", Submitter("default", "admin"))
+    fleet.submitters = dict.fromkeys("ab", JobSubmitter("default", "admin"))
     fleet.blame("a", "b", cause="hardware")
     fleet.look(PROBATION_S - 1)
     assert fleet.n0.pending_check is None
@@ -155,7 +155,7 @@ def test_a_suspect_returns_without_its_strikes(by: str) -> None:
         fleet.look()
         fleet.checked(PASSED)
     else:
-        fleet.ask(operator_requests.uncordon, False)
+        fleet.ask(operator_requests.uncordon_node, False)
     fleet.blame("c")
     assert (fleet.advice.status, fleet.now - fleet.advice.since <= 2) == ("healthy", True)
 

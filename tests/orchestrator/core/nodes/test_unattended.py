@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from orchestrator.core.model.claims import Turn
+from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.node_history import MoveResult, NodeHistory
 from orchestrator.core.nodes import availability
 from orchestrator.core.nodes.checks import MAX_RETURNS, PROBATION_S
@@ -78,7 +78,7 @@ def test_the_breaker_resets_itself_once_all_nodes_are_well() -> None:
 def test_moves_of_one_job_only_warn_until_a_check_passes(is_for_speed: bool, has_helped: bool, busy: set[str], status: str) -> None:
     fleet = Fleet(5)
     results = tuple(MoveResult("n0", fleet.now - age, is_for_speed, has_helped) for age in range(8))
-    fleet.jobs, fleet.busy = [job(turn=Turn(node_history=NodeHistory(results=results)))], busy
+    fleet.jobs, fleet.busy = [job(turn=SchedulingStatus(node_history=NodeHistory(results=results)))], busy
     fleet.look()
     assert fleet.advice.status == status
     fleet.busy = set()
@@ -102,5 +102,5 @@ def test_one_cordon_does_not_compare_each_job_with_each_node() -> None:
     fleet.report(fault())
     jobs = [job(spec=spec(resources={"memory_gb": 1 + n / 100})) for n in range(10)]
     with patch.object(availability, "_suits", wraps=availability._suits) as suits:
-        assert not availability.find_needed(fleet.records.values(), jobs)
+        assert not availability.find_needed_nodes(fleet.records.values(), jobs)
     assert suits.call_count < len(fleet.nodes)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.model.entities import NodeState, Wish, World
+from orchestrator.core.model.entities import ClusterView, NodeState, Wish
 from orchestrator.core.nodes import operator_requests
 from orchestrator.core.nodes.advice import raised_alarms
 from orchestrator.core.nodes.availability import apply_cordons
@@ -27,8 +27,8 @@ def leave(fleet: Fleet, node_id: str) -> None:
 
 def test_a_cordon_covers_a_new_worker_before_any_pass_has_seen_it() -> None:
     fleet = Fleet()
-    fleet.ask(operator_requests.cordon, Wish.CORDONED)
-    world = World((), {}, {}, (node("n0"), replace(node("pod"), name="n0", address="10.0.0.9"), node("n1")))
+    fleet.ask(operator_requests.cordon_node, Wish.CORDONED)
+    world = ClusterView((), {}, {}, (node("n0"), replace(node("pod"), name="n0", address="10.0.0.9"), node("n1")))
     assert [one.wish for one in apply_cordons(world, fleet.records, fleet.now).nodes] == ["cordoned", "cordoned", "schedulable"]
 
 

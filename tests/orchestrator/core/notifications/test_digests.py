@@ -6,22 +6,22 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.actions import JobStep
-from orchestrator.core.model.entities import Backlog, Event, Lag, Tier
-from orchestrator.core.nodes.records import NodeEvent
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.entities import JobEvent, SaveBacklog, SaveLag, SaveTier
+from orchestrator.core.nodes.records import NodeEventRecord
 from orchestrator.core.notifications.digests import plan_digests
-from orchestrator.core.notifications.messages import Notice, about_job, about_nodes
-from orchestrator.core.notifications.receivers import Health, Result
+from orchestrator.core.notifications.messages import Notification, build_job_notifications, build_node_notifications
+from orchestrator.core.notifications.receivers import DeliveryHealth, DeliveryResult
 from tests.orchestrator.decisions import running
 
 
-def node(at: int, number: int = 0, event: str = "NodeLost") -> Notice:
-    return about_nodes([NodeEvent(f"n{number}", at, event, "")])[0]
+def node(at: int, number: int = 0, event: str = "NodeLost") -> Notification:
+    return build_node_notifications([NodeEventRecord(f"n{number}", at, event, "")])[0]
 
 
-def job(at: int, event: str, number: int = 0, overdue_since: float | None = None) -> Notice:
-    backlog = Backlog({Tier.CHECKPOINTS: Lag(is_overdue=overdue_since is not None)}, overdue_since=overdue_since)
-    return about_job(JobStep(running(id=f"job-{number}", backlog=backlog), None, (Event("", at, event, ""),)))[0]
+def job(at: int, event: str, number: int = 0, overdue_since: float | None = None) -> Notification:
+    backlog = SaveBacklog({SaveTier.CHECKPOINTS: SaveLag(is_overdue=overdue_since is not None)}, overdue_since=overdue_since)
+    return build_job_notifications(JobUpdate(running(id=f"job-{number}", backlog=backlog), None, (JobEvent("", at, event, ""),)))[0]
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,9 @@ def job(at: int, event: str, number: int = 0, overdue_since: float | None = None
         ),
         pytest.param([job(at, "Diverged") for at in (0, 0, 500, 22000)], [(0, "Diverged", 1), (22000, "Diverged", 1)], id="alarms repeat"),
         pytest.param([job(0, "ReplicasDiffer", n) for n in (0, 1)], [(0, "ReplicasDiffer", 1)] * 2, id="no job silences another"),
-        pytest.param([job(0, "Slowdown"), Notice(0, "JobFailed", "")], [(0, "JobFailed", 1), (30, "Slowdown", 1)], id="ends never wait"),
+        pytest.param(
+            [job(0, "Slowdown"), Notification(0, "JobFailed", "")], [(0, "JobFailed", 1), (30, "Slowdown", 1)], id="ends never wait"
+        ),
         pytest.param(
             [node(0, 0, "NodeCordoned"), node(0, 1, "NodeCordoned"), node(0, 0, "NodeUncordoned"), node(0, 0, "NodeCordoned")],
             [(0, "NodeCordoned", 2), (0, "NodeUncordoned", 1), (0, "NodeCordoned", 1)],
@@ -49,13 +51,13 @@ def job(at: int, event: str, number: int = 0, overdue_since: float | None = None
         ),
     ],
 )
-def test_messages(notices: list[Notice], messages: list[tuple[int, str, int]]) -> None:
-    left, health, sent = {n: replace(notice, id=n) for n, notice in enumerate(notices)}, Health(), []
+def test_messages(notices: list[Notification], messages: list[tuple[int, str, int]]) -> None:
+    left, health, sent = {n: replace(notice, id=n) for n, notice in enumerate(notices)}, DeliveryHealth(), []
     for now in range(0, 23000, 10):
         digests, done = plan_digests([notice for notice in left.values() if notice.at <= now], health.heard, now)
         for digest in digests:
             sent.append((now, digest.notice.event, 1 + len(digest.notice.others)))
-            health = Result(now).added_to(health, digest.keys)
+            health = DeliveryResult(now).added_to(health, digest.keys)
             done += digest.parts
         for notice in done:
             del left[notice.id]
@@ -63,5 +65,7 @@ def test_messages(notices: list[Notice], messages: list[tuple[int, str, int]]) -
 
 
 def test_a_rollback_that_has_not_helped_is_news() -> None:
-    (rollback,) = about_job(JobStep(running(id="job-0"), None, (Event("", 0, "Diverged", ""), Event("", 0, "Failure", ""))))
+    (rollback,) = build_job_notifications(
+        JobUpdate(running(id="job-0"), None, (JobEvent("", 0, "Diverged", ""), JobEvent("", 0, "Failure", "")))
+    )
     assert rollback.episode != job(60, "Diverged").episode

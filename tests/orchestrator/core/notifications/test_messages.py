@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.actions import JobStep
+from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.pauses import watch_pause
-from orchestrator.core.model.entities import Event, World
-from orchestrator.core.model.states import Desired, JobState
-from orchestrator.core.notifications.messages import Notice, NoticeEvent, about_job
-from orchestrator.core.notifications.receivers import Health, Result, Target, url_problem
-from orchestrator.core.plan import plan
+from orchestrator.core.model.entities import ClusterView, JobEvent
+from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.notifications.messages import NoticeEvent, Notification, build_job_notifications
+from orchestrator.core.notifications.receivers import DeliveryHealth, DeliveryResult, NotificationReceiver, url_problem
+from orchestrator.core.plan import plan_jobs
 from tests.orchestrator.adapters.db.values import incident
 from tests.orchestrator.decisions import running
 from tests.orchestrator.make import NOW, ROOTS, attempt, node, seen
@@ -34,10 +34,10 @@ BUSY = {"event": True}
 )
 def test_an_end_is_reported_once_and_without_the_output(state: JobState, reason: str, events: list[str]) -> None:
     decision = JobDecision(running(project="vision"), None, NOW)
-    decision.job_is(state, reason, "private output")
-    notices = about_job(decision.step())
+    decision.set_job_state(state, reason, "private output")
+    notices = build_job_notifications(decision.step())
     assert [(notice.event, notice.project, "private" in notice.text) for notice in notices] == [(e, "vision", False) for e in events]
-    assert about_job(JobStep(decision.job, None)) == []
+    assert build_job_notifications(JobUpdate(decision.job, None)) == []
 
 
 @pytest.mark.parametrize(
@@ -54,9 +54,9 @@ def test_an_end_is_reported_once_and_without_the_output(state: JobState, reason:
         pytest.param({0: BUSY, 10: {}}, [10], id="a long evaluation"),
         pytest.param({m: BUSY | {"longest_pause": 900.0} for m in (0, 29, 30)}, [30], id="as long as usual"),
         pytest.param({0: NO_STORAGE, 10: NO_STORAGE, 99: NO_STORAGE}, [10], id="no storage for the last save"),
-        pytest.param({0: NO_STORAGE, 10: NO_STORAGE | {"desired": Desired.SUSPEND}}, [10], id="no storage for a suspend"),
+        pytest.param({0: NO_STORAGE, 10: NO_STORAGE | {"desired": DesiredJobState.SUSPEND}}, [10], id="no storage for a suspend"),
         pytest.param({0: QUEUED, 99: QUEUED}, [], id="in the queue"),
-        pytest.param({0: MENDS, 10: MENDS | {"desired": Desired.SUSPEND}}, [], id="suspended"),
+        pytest.param({0: MENDS, 10: MENDS | {"desired": DesiredJobState.SUSPEND}}, [], id="suspended"),
         pytest.param({0: MENDS, 10: MENDS | {"reason": "TakenDown"}}, [], id="taken down"),
         pytest.param({0: MENDS, 10: MENDS, 11: {"step": 6}, 12: MENDS, 69: MENDS, 70: MENDS}, [10, 70], id="one per hour"),
     ],
@@ -66,21 +66,21 @@ def test_long_pauses(minutes: dict[int, dict[str, Any]], reported: list[int]) ->
     pause = usual.pause
     for minute, facts in minutes.items():
         job = replace(usual, pause=pause, **{name: value for name, value in facts.items() if name != "event"})
-        events = (Event(job.id, NOW, "LongPause", "rank 0 has been in private()", "attempt-1", 1),) * ("event" in facts)
-        step = watch_pause(JobStep(job, None, events, changed=False), NOW + 60 * minute)
+        events = (JobEvent(job.id, NOW, "LongPause", "rank 0 has been in private()", "attempt-1", 1),) * ("event" in facts)
+        step = watch_pause(JobUpdate(job, None, events, changed=False), NOW + 60 * minute)
         assert step.changed == (step.job.pause != pause)
         pause = step.job.pause
-        found += [(minute, notice.event, "private" in notice.text) for notice in about_job(step)]
+        found += [(minute, notice.event, "private" in notice.text) for notice in build_job_notifications(step)]
     assert found == [(minute, "LongPause", False) for minute in reported]
 
 
 def test_the_plan_watches_pauses() -> None:
     job = running()
     for now in (NOW, NOW + 600):
-        world = World((job,), {job.id: attempt()}, {(job.id, 1): seen(GroupPhase.RECOVERING)}, (node("n1"),))
-        (step,) = plan(world, now, ROOTS).steps
+        world = ClusterView((job,), {job.id: attempt()}, {(job.id, 1): seen(GroupPhase.RECOVERING)}, (node("n1"),))
+        (step,) = plan_jobs(world, now, ROOTS).steps
         job = step.job
-    assert "no progress for 10 min. The job is RECOVERING" in about_job(step)[0].text
+    assert "no progress for 10 min. The job is RECOVERING" in build_job_notifications(step)[0].text
 
 
 @pytest.mark.parametrize(
@@ -96,18 +96,18 @@ def test_the_plan_watches_pauses() -> None:
     ],
 )
 def test_who_gets_a_notice(project: str, events: tuple[str, ...], about: dict[str, Any], wanted: bool) -> None:
-    assert Target("t", project, events, "https", None, NOW).wants(Notice(NOW, "JobFailed", "", **about)) is wanted
+    assert NotificationReceiver("t", project, events, "https", None, NOW).wants(Notification(NOW, "JobFailed", "", **about)) is wanted
 
 
 def test_retries_back_off_and_a_success_keeps_the_last_error() -> None:
-    health, waits = Health(), []
+    health, waits = DeliveryHealth(), []
     for _ in range(9):
-        health = Result(NOW, "down").added_to(health)
+        health = DeliveryResult(NOW, "down").added_to(health)
         waits.append(next(wait for wait in range(999) if health.is_due(NOW + wait)))
     assert waits == [4, 8, 16, 32, 64, 128, 256, 300, 300]
     assert replace(health, failures=5000).is_due(NOW + 300)
     assert health.is_due(NOW - 1000)
-    assert Result(NOW + 1).added_to(health) == Health(NOW + 1, NOW, "down")
+    assert DeliveryResult(NOW + 1).added_to(health) == DeliveryHealth(NOW + 1, NOW, "down")
 
 
 @pytest.mark.parametrize(

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.actions import GrantNodes, JobStep
-from orchestrator.core.insights.work_at_risk import at_risk, describe_copy
-from orchestrator.core.model.entities import Node, NodeState, Wish, World
-from orchestrator.core.model.pace import Behind, Pace
-from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.actions import GrantNodes, JobUpdate
+from orchestrator.core.insights.work_at_risk import describe_copy, estimate_work_at_risk
+from orchestrator.core.model.entities import ClusterView, Node, NodeState, Wish
+from orchestrator.core.model.pace import JobPace, SnapshotLag
+from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.placement.copy_holders import MOST_COPIES, MOST_SEARCHES
-from orchestrator.core.plan import plan
+from orchestrator.core.plan import plan_jobs
 from tests.orchestrator.decisions import running
 from tests.orchestrator.make import NOW, ROOTS, SILENT, attempt, job, node, seen, spec
 from workers.contract.messages import GroupPhase, NodePlace, NodeReport
@@ -28,18 +28,18 @@ class Cluster:
 
     def __init__(self, *others: Node, jobs: int = 1, labels: dict[str, str] | None = None, **facts: Any) -> None:
         ids, given = [str(number) for number in range(jobs)], spec(resources={"node_labels": labels or {}})
-        trained = tuple(running(id=one, spec=given, step=40, checkpoint_step=30, pace=Pace(behind=Behind(0, 1))) for one in ids)
+        trained = tuple(running(id=one, spec=given, step=40, checkpoint_step=30, pace=JobPace(behind=SnapshotLag(0, 1))) for one in ids)
         attempts = {one: attempt(job_id=one, nodes=(NodePlace(0, "own", "own", "r1"),), report_version=5) for one in ids}
-        self.world = World(trained, attempts, {}, (node("own", cpus=1), *others), **facts)
+        self.world = ClusterView(trained, attempts, {}, (node("own", cpus=1), *others), **facts)
         self.reports = dict.fromkeys(ids, NodeReport(frozenset({0}), 1, lineup=frozenset({0}), copy_bytes=GIB))
         self.now = NOW
 
-    def run(self, **reported: Any) -> JobStep:
+    def run(self, **reported: Any) -> JobUpdate:
         """Make one pass, in which the first job has ``reported`` this. Return its step."""
         self.reports["0"] = replace(self.reports["0"], **reported)
         views = {(one, 1): seen(GroupPhase.RECOVERING if r.gone else GroupPhase.RUNNING, nodes=r) for one, r in self.reports.items()}
         self.now += 1
-        decided = plan(replace(self.world, groups={("new", 1): SILENT} | views), self.now, ROOTS)
+        decided = plan_jobs(replace(self.world, groups={("new", 1): SILENT} | views), self.now, ROOTS)
         assert not decided.broken
         attempts = {step.job.id: step.attempt for step in decided.steps if step.attempt}
         self.world = replace(self.world, jobs=tuple(step.job for step in decided.steps), attempts=attempts)
@@ -111,11 +111,11 @@ def test_a_copy_moves_and_promises_nothing_meanwhile(change: dict[str, Any], rep
     cluster = Cluster(node("a"), node("b"))
     cluster.run()
     cluster.change("a", free_cpus=0)  # a better node is no reason to move
-    assert at_risk(cluster.run().job)[1].source == "peer"
+    assert estimate_work_at_risk(cluster.run().job)[1].source == "peer"
     cluster.change("a", **change)
     step = cluster.run(**reported)
     assert step.events[0].message.startswith(f"node a {why}")
-    assert (cluster.reports["0"].copy_holder, at_risk(step.job)[1].source) == (NodePlace(2, "b"), "storage")
+    assert (cluster.reports["0"].copy_holder, estimate_work_at_risk(step.job)[1].source) == (NodePlace(2, "b"), "storage")
 
 
 @pytest.mark.parametrize(("memory_gb", "holders"), [(5, ["a", "a"]), (6, ["a", None]), (8, [None, None])])
@@ -171,7 +171,7 @@ def test_a_job_cannot_name_a_holder_whose_successor_has_a_step() -> None:
 def test_a_last_state_is_remembered_while_its_job_is_being_suspended() -> None:
     cluster = Cluster(node("a"))
     cluster.run()
-    cluster.world = replace(cluster.world, jobs=(replace(cluster.world.jobs[0], desired=Desired.SUSPEND),))
+    cluster.world = replace(cluster.world, jobs=(replace(cluster.world.jobs[0], desired=DesiredJobState.SUSPEND),))
     assert cluster.run().attempt.state is AttemptState.ENDING
     assert cluster.run(**LOST).job.copy_site.last_state_on == "a"
 

@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.ledger.cost_forecast import Allowance, estimate_stop_time, forecast_cost
-from orchestrator.core.model.cost_limits import CostLimit, Spending
-from orchestrator.core.model.entities import Job, Wish, World
-from orchestrator.core.model.pace import HALF_LIFE_S, Pace
+from orchestrator.core.ledger.cost_forecast import CostAllowance, estimate_stop_time, forecast_cost
+from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending
+from orchestrator.core.model.entities import ClusterView, Job, Wish
+from orchestrator.core.model.pace import HALF_LIFE_S, JobPace
 from orchestrator.core.model.projects import Project
-from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.core.placement.estimates import estimated_end, estimated_start
-from orchestrator.core.plan import plan
+from orchestrator.core.plan import plan_jobs
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
 from workers.contract.messages import NodePlace
 from workers.contract.timesheet import Bucket, Timesheet
@@ -24,7 +24,7 @@ def sheet(steps: int, **seconds: float) -> Timesheet:
     return Timesheet({Bucket(name): value for name, value in seconds.items()}, steps=steps + 1)
 
 
-ONE_PER_SECOND = Pace().after(1, 2, sheet(100, startup=500, first_step=60, productive=70, data_wait=20, between_steps=10))
+ONE_PER_SECOND = JobPace().after(1, 2, sheet(100, startup=500, first_step=60, productive=70, data_wait=20, between_steps=10))
 
 
 def running(goal: int | None = 1000, name: str = "a", **changes: Any) -> Job:
@@ -42,9 +42,9 @@ def running(goal: int | None = 1000, name: str = "a", **changes: Any) -> Job:
         (running(None), None),
         (running(50), None),
         (running(10**9), None),
-        (running(pace=Pace().after(1, 2, sheet(2, productive=2))), None),
+        (running(pace=JobPace().after(1, 2, sheet(2, productive=2))), None),
         (running(unreachable_since=NOW), None),
-        (running(desired=Desired.CANCEL), None),
+        (running(desired=DesiredJobState.CANCEL), None),
         (running(state=JobState.SUSPENDED), None),
     ],
 )
@@ -53,8 +53,8 @@ def test_the_end(given: Job, seconds: float | None) -> None:
     assert (at and round(at - NOW)) == seconds
 
 
-SWEEP = Allowance(job(id="set"), CostLimit(50), Spending(40, 360))
-NEXT_MONTH = Allowance(Project("vision"), CostLimit(50).in_month(NOW), Spending(40, 0.001))
+SWEEP = CostAllowance(job(id="set"), CostLimit(50), CurrentSpending(40, 360))
+NEXT_MONTH = CostAllowance(Project("vision"), CostLimit(50).in_month(NOW), CurrentSpending(40, 0.001))
 
 
 @pytest.mark.parametrize(
@@ -69,24 +69,26 @@ NEXT_MONTH = Allowance(Project("vision"), CostLimit(50).in_month(NOW), Spending(
         (running(None, cost_limit=CostLimit(6)), [], None, None),
     ],
 )
-def test_the_end_at_a_cost_limit(given: Job, shared: list[Allowance], seconds: int | None, stop: tuple[int, float | None] | None) -> None:
-    forecast = forecast_cost(given, Spending(2.5, 90), shared, "USD", NOW)  # 1,000 steps cost 25
+def test_the_end_at_a_cost_limit(
+    given: Job, shared: list[CostAllowance], seconds: int | None, stop: tuple[int, float | None] | None
+) -> None:
+    forecast = forecast_cost(given, CurrentSpending(2.5, 90), shared, "USD", NOW)  # 1,000 steps cost 25
     at = estimate_stop_time(given, forecast, NOW)
     assert (at and round(at - NOW)) == seconds
     assert (forecast.stop and (forecast.stop.step, forecast.stop.enough)) == stop
 
 
 def test_the_smallest_limit_has_a_forecast() -> None:
-    stop = forecast_cost(running(cost_limit=CostLimit(5e-324, reached=True)), Spending(0.0), [], "USD", NOW).stop
+    stop = forecast_cost(running(cost_limit=CostLimit(5e-324, reached=True)), CurrentSpending(0.0), [], "USD", NOW).stop
     assert stop is not None
     assert stop.enough == 5e-324
 
 
 def test_the_pace_follows_a_change_of_speed_or_size() -> None:
-    fast = Pace().after(1, 2, sheet(10**6, productive=10**6))
+    fast = JobPace().after(1, 2, sheet(10**6, productive=10**6))
     hours = int(20 * HALF_LIFE_S)
     assert fast.after(1, 2, sheet(10**6 + hours // 2, productive=10**6 + hours)).seconds_for(1) == pytest.approx(2, rel=0.01)
-    short = Pace().after(1, 2, sheet(100, productive=100))
+    short = JobPace().after(1, 2, sheet(100, productive=100))
     assert short.after(1, 1, sheet(150, productive=200)).seconds_for(1) == pytest.approx(2, rel=0.02)
     assert fast.after(1, 2, sheet(10**6 + 1, productive=10**6 + 1, between_steps=7200)).seconds_for(1) == pytest.approx(1.0072)
 
@@ -111,7 +113,7 @@ def starts(goals: list[int | None], queue: list[Job], cordoned: str = "") -> lis
     holders = [running(goal, f"n{n}") for n, goal in enumerate(goals)]
     nodes = tuple(node(j.id, cpus=1, free_cpus=0, wish=Wish.CORDONED if j.id == cordoned else Wish.SCHEDULABLE) for j in holders)
     attempts = {j.id: attempt(job_id=j.id, nodes=(NodePlace(0, j.id),)) for j in holders}
-    decided = plan(World((*holders, *queue), attempts, {(j.id, 1): seen() for j in holders}, nodes), NOW, ROOTS)
+    decided = plan_jobs(ClusterView((*holders, *queue), attempts, {(j.id, 1): seen() for j in holders}, nodes), NOW, ROOTS)
     found = {step.job.id: estimated_start(step.job, NOW) for step in decided.steps}
     return [(at := found[j.id]) and round(at - NOW) for j in queue]
 

@@ -9,16 +9,16 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.core.model.entities import Job, Node, Wish, World
-from orchestrator.core.model.node_labels import RAY_GPU_TYPE, names_gpu
+from orchestrator.core.model.entities import ClusterView, Job, Node, Wish
+from orchestrator.core.model.node_labels import RAY_GPU_TYPE, matches_gpu_type
 from orchestrator.core.model.states import JobState
 from orchestrator.core.placement.estimates import estimated_start
-from orchestrator.core.placement.node_capacity import rooms
+from orchestrator.core.placement.node_capacity import list_node_capacities
 from orchestrator.core.placement.queue import decide_queue
-from orchestrator.core.plan import plan
-from orchestrator.core.scheduling.outcomes import Placement
-from orchestrator.core.spec.errors import problems
-from orchestrator.core.spec.job_spec import JobSpec, dump
+from orchestrator.core.plan import plan_jobs
+from orchestrator.core.scheduling.outcomes import JobPlacement
+from orchestrator.core.spec.errors import list_field_errors
+from orchestrator.core.spec.job_spec import JobSpec, dump_spec
 from tests.orchestrator.decisions import answers_on
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
 from workers.contract.messages import NodePlace
@@ -46,7 +46,7 @@ from workers.contract.messages import NodePlace
     ],
 )
 def test_a_name_matches_whole_words(wanted: str, reported: str, matches: bool) -> None:
-    assert names_gpu(wanted, reported) is matches
+    assert matches_gpu_type(wanted, reported) is matches
 
 
 def want(name: str = "a", nodes: int = 1, **resources: Any) -> Job:
@@ -65,8 +65,8 @@ def cluster(*texts: str) -> list[Node]:
 
 def placed(jobs: list[Job], nodes: list[Node], avoided: str = "") -> list[str]:
     """Return the digits of each job's nodes, or its reason to wait."""
-    answers = answers_on(jobs, rooms(nodes, (), {}), avoided).values()
-    return ["".join(place.node_id for place in a.nodes) if isinstance(a, Placement) else str(a.reason) for a in answers]
+    answers = answers_on(jobs, list_node_capacities(nodes, (), {}), avoided).values()
+    return ["".join(place.node_id for place in a.nodes) if isinstance(a, JobPlacement) else str(a.reason) for a in answers]
 
 
 ROOM, NODES, BOTH = "WaitingForRoom", "WaitingForNodes", ["H100", "H200"]
@@ -147,13 +147,13 @@ MESSAGES: list[tuple[Job, str]] = [
 
 @pytest.mark.parametrize(("wanted", "part"), MESSAGES)
 def test_a_waiting_job_learns_what_the_nodes_have(wanted: Job, part: str) -> None:
-    world = World((wanted,), {}, {}, tuple(cluster("A100 rack=a busy", "H100 rack=a", "H100 rack=b")))
+    world = ClusterView((wanted,), {}, {}, tuple(cluster("A100 rack=a busy", "H100 rack=a", "H100 rack=b")))
     assert part in decide_queue(world, [wanted], NOW).answers["a"].message
 
 
 def test_only_cordoned_nodes_of_the_right_type_are_named() -> None:
     wanted, nodes = want(gpu_type="H100"), cluster("A100 cordoned", "H100 cordoned")
-    assert decide_queue(World((wanted,), {}, {}, tuple(nodes)), [wanted], NOW).answers["a"].message.startswith("node 1 is cordoned")
+    assert decide_queue(ClusterView((wanted,), {}, {}, tuple(nodes)), [wanted], NOW).answers["a"].message.startswith("node 1 is cordoned")
 
 
 @pytest.mark.parametrize(
@@ -170,15 +170,17 @@ def test_estimated_starts_count_only_suitable_nodes(hours: tuple[int | None, ...
     specs = [spec(resources={"gpus_per_node": 1}, timeouts={"run_hours": limit}) for limit in hours]
     holders = [job(JobState.RUNNING, str(number), spec=given, attempt=1, started_at=NOW) for number, given in enumerate(specs)]
     attempts = {j.id: attempt(job_id=j.id, nodes=(NodePlace(0, j.id),)) for j in holders}
-    world = World((*holders, *queue), attempts, {(j.id, 1): seen() for j in holders}, tuple(cluster("A100 busy", "H100 busy", "H100 busy")))
-    found = {step.job.id: estimated_start(step.job, NOW) for step in plan(world, NOW, ROOTS).steps}
+    world = ClusterView(
+        (*holders, *queue), attempts, {(j.id, 1): seen() for j in holders}, tuple(cluster("A100 busy", "H100 busy", "H100 busy"))
+    )
+    found = {step.job.id: estimated_start(step.job, NOW) for step in plan_jobs(world, NOW, ROOTS).steps}
     assert [(at := found[j.id]) and (at - NOW) / 3600 for j in queue] == expected
 
 
 @pytest.mark.parametrize(("given", "stored"), [("H100", ["H100"]), (BOTH, BOTH), (None, [])])
 def test_gpu_type_is_one_name_or_a_list(given: Any, stored: list[str]) -> None:
     made = want(gpu_type=given).spec
-    assert dump(made)["resources"]["gpu_type"] == stored
+    assert dump_spec(made)["resources"]["gpu_type"] == stored
     assert JobSpec.model_validate_json(made.model_dump_json()) == made
 
 
@@ -195,4 +197,4 @@ def test_gpu_type_is_one_name_or_a_list(given: Any, stored: list[str]) -> None:
 def test_a_bad_field_is_named(resources: dict[str, Any], field: str, part: str) -> None:
     with pytest.raises(ValidationError) as caught:
         want(**resources)
-    assert [(found.field, part in found.message) for found in problems(caught.value)] == [(f"resources.{field}", True)]
+    assert [(found.field, part in found.message) for found in list_field_errors(caught.value)] == [(f"resources.{field}", True)]

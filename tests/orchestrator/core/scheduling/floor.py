@@ -7,49 +7,51 @@ from typing import Any
 
 from orchestrator.core.model.node_labels import GPU_TYPE
 from orchestrator.core.model.projects import ANY_TYPE, Project
-from orchestrator.core.model.resources import Need, need_per_node, room
-from orchestrator.core.model.workloads import Holder, Request, Rules
-from orchestrator.core.scheduling.pool import NodeRoom, Pool
-from orchestrator.core.scheduling.scheduler import Schedule, schedule
+from orchestrator.core.model.resources import NodeRequirements, make_capacity, node_requirements
+from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
+from orchestrator.core.scheduling.pool import NodeCapacity, NodePool
+from orchestrator.core.scheduling.scheduler import SchedulingResult, schedule_jobs
 from orchestrator.core.spec.sections import Resources
 
 NOW = 100_000.0
-NODE = room(64, 8, 512)
+NODE = make_capacity(64, 8, 512)
 
 
-def need(gpus: int, **resources: Any) -> Need:
-    return need_per_node(Resources(gpus_per_node=gpus, **resources))
+def need(gpus: int, **resources: Any) -> NodeRequirements:
+    return node_requirements(Resources(gpus_per_node=gpus, **resources))
 
 
-def wants(name: str, gpus: int = 8, nodes: int = 1, gpu_type: str | None = None, **facts: Any) -> Request:
+def wants(name: str, gpus: int = 8, nodes: int = 1, gpu_type: str | None = None, **facts: Any) -> PlacementRequest:
     """By default it can resume, and is older than the holders."""
-    return Request(id=name, need=need(gpus, gpu_type=gpu_type), nodes=nodes, **{"fewest": nodes, "preemptible": True} | facts)
+    return PlacementRequest(id=name, need=need(gpus, gpu_type=gpu_type), nodes=nodes, **{"fewest": nodes, "preemptible": True} | facts)
 
 
-def holds(name: str, nodes: str, gpus: int = 8, **facts: Any) -> Holder:
+def holds(name: str, nodes: str, gpus: int = 8, **facts: Any) -> RunningJob:
     """``nodes``: one digit for each."""
-    return Holder(id=name, need=need(gpus), nodes=tuple(nodes), **{"created_at": 10.0, "preemptible": True} | facts)
+    return RunningJob(id=name, need=need(gpus), nodes=tuple(nodes), **{"created_at": 10.0, "preemptible": True} | facts)
 
 
-def quotas(**gpus: int | Project) -> Rules:
-    return Rules(projects={name: Project(name, {ANY_TYPE: one}) if isinstance(one, int) else one for name, one in gpus.items()})
+def quotas(**gpus: int | Project) -> SchedulerConfig:
+    return SchedulerConfig(projects={name: Project(name, {ANY_TYPE: one}) if isinstance(one, int) else one for name, one in gpus.items()})
 
 
-def node_rooms(types: Sequence[str]) -> list[NodeRoom]:
-    return [NodeRoom(str(number), NODE, NODE, labels={GPU_TYPE: kind}) for number, kind in enumerate(types)]
+def node_rooms(types: Sequence[str]) -> list[NodeCapacity]:
+    return [NodeCapacity(str(number), NODE, NODE, labels={GPU_TYPE: kind}) for number, kind in enumerate(types)]
 
 
-def decide(nodes: int | Sequence[str], *jobs: Request | Holder, rules: Rules | None = None, now: float = NOW) -> Schedule:
+def decide(
+    nodes: int | Sequence[str], *jobs: PlacementRequest | RunningJob, rules: SchedulerConfig | None = None, now: float = NOW
+) -> SchedulingResult:
     """``nodes``: how many, or the GPU type of each."""
     rooms = node_rooms(["H100"] * nodes if isinstance(nodes, int) else nodes)
-    pool, holders = Pool(rooms), [job for job in jobs if isinstance(job, Holder)]
+    pool, holders = NodePool(rooms), [job for job in jobs if isinstance(job, RunningJob)]
     for holder in holders:
-        assert pool.take(holder.need, len(holder.nodes), among=pool.with_room(holder.need) & pool.mask(holder.nodes))
-    requests = [job for job in jobs if isinstance(job, Request)]
-    return schedule(requests, holders, pool, {one.id: one.labels[GPU_TYPE] for one in rooms}, rules or Rules(), now)
+        assert pool.take(holder.need, len(holder.nodes), among=pool.nodes_with_capacity(holder.need) & pool.mask(holder.nodes))
+    requests = [job for job in jobs if isinstance(job, PlacementRequest)]
+    return schedule_jobs(requests, holders, pool, {one.id: one.labels[GPU_TYPE] for one in rooms}, rules or SchedulerConfig(), now)
 
 
-def outcome(decided: Schedule) -> dict[str, str]:
+def outcome(decided: SchedulingResult) -> dict[str, str]:
     """Return by job its nodes, or "later" if only a minimum run is in the way, or its victims, or its obstacle. The rest just waits."""
     found = {name: "".join(nodes) for name, nodes in decided.placed.items()}
     for name, claim in decided.claims.items():

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from orchestrator.core.model.entities import Job, Node, NodeState
-from orchestrator.core.model.node_labels import Selector
-from orchestrator.core.model.resources import CPUS, Need, in_words
-from orchestrator.core.model.resources import room as amounts
+from orchestrator.core.model.node_labels import NodeSelector
+from orchestrator.core.model.resources import CPUS, NodeRequirements, describe_capacity
+from orchestrator.core.model.resources import make_capacity as amounts
 from orchestrator.core.model.states import AttemptState
-from orchestrator.core.placement.node_capacity import rooms
-from orchestrator.core.placement.requests import suspects
-from orchestrator.core.scheduling.outcomes import Placement, Waiting
-from orchestrator.core.scheduling.pool import NodeRoom, Pool
+from orchestrator.core.placement.node_capacity import list_node_capacities
+from orchestrator.core.placement.requests import find_suspect_nodes
+from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
+from orchestrator.core.scheduling.pool import NodeCapacity, NodePool
 from tests.orchestrator.decisions import answers_on
 from tests.orchestrator.make import NOW, attempt, job, node, seen, spec
 from workers.contract.messages import FailureClass, Incident, NodePlace, Outcome
@@ -29,20 +29,20 @@ def want(name: str, nodes: int = 1, cpus: float = 1, gpus: int = 0, memory_gb: f
     )
 
 
-def room(id: str, cpus: float, gpus: int = 0, free: float | None = None) -> NodeRoom:
-    return NodeRoom(id, amounts(cpus, gpus, 8), amounts(cpus if free is None else free, gpus, 8))
+def room(id: str, cpus: float, gpus: int = 0, free: float | None = None) -> NodeCapacity:
+    return NodeCapacity(id, amounts(cpus, gpus, 8), amounts(cpus if free is None else free, gpus, 8))
 
 
-def run(jobs: list[Job], nodes: list[NodeRoom] | None) -> dict[str, Any]:
+def run(jobs: list[Job], nodes: list[NodeCapacity] | None) -> dict[str, Any]:
     answers = answers_on(jobs, nodes)
-    return {name: [n.node_id for n in a.nodes] if isinstance(a, Placement) else str(a.reason) for name, a in answers.items()}
+    return {name: [n.node_id for n in a.nodes] if isinstance(a, JobPlacement) else str(a.reason) for name, a in answers.items()}
 
 
 TENTHS = [want(c, cpus=0.1, memory_gb=0.1) for c in "abcdefghij"]
 HALF_FREE = room("n1", 4, free=2)
 ONE, TWO = [room("n1", 2)], [room("n1", 2), room("n2", 4)]
 ROOM, NODES = "WaitingForRoom", "WaitingForNodes"
-CASES: list[tuple[str, list[Job], list[NodeRoom] | None, dict[str, Any]]] = [
+CASES: list[tuple[str, list[Job], list[NodeCapacity] | None, dict[str, Any]]] = [
     ("fits", [want("a")], ONE, {"a": ["n1"]}),
     ("one bundle per node, never two on one", [want("a", nodes=2)], ONE, {"a": NODES}),
     ("all nodes or none", [want("a", nodes=2, cpus=3)], TWO, {"a": NODES}),
@@ -62,14 +62,14 @@ CASES: list[tuple[str, list[Job], list[NodeRoom] | None, dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize(("jobs", "nodes", "expected"), [row[1:] for row in CASES], ids=[row[0] for row in CASES])
-def test_who_starts(jobs: list[Job], nodes: list[NodeRoom] | None, expected: dict[str, Any]) -> None:
+def test_who_starts(jobs: list[Job], nodes: list[NodeCapacity] | None, expected: dict[str, Any]) -> None:
     assert run(jobs, nodes) == expected
 
 
 def test_why_one_waits() -> None:
     jobs = [want("a", cpus=2, created_at=1.0), want("b", nodes=2, cpus=2, memory_gb=2)]
     answers = answers_on(jobs, [room("n1", 2), room("n2", 2)])
-    assert answers["b"] == Waiting(
+    assert answers["b"] == WaitExplanation(
         "WaitingForRoom", "needs 2 nodes, each with 2 CPUs and 2 GiB of memory; only 1 node has enough free; position 1 in the queue"
     )
     answers = answers_on([want("a", cpus=9)], TWO)
@@ -79,22 +79,22 @@ def test_why_one_waits() -> None:
 
 def test_too_little_memory_never_looks_like_enough() -> None:
     need = amounts(1, 2, 6.28)
-    assert in_words(need, need) == "1 CPU, 2 GPUs and 6.28 GiB of memory"
-    assert in_words(amounts(2, 0, 6.277), need) == "2 CPUs, 0 GPUs and 6.2 GiB of memory"
+    assert describe_capacity(need, need) == "1 CPU, 2 GPUs and 6.28 GiB of memory"
+    assert describe_capacity(amounts(2, 0, 6.277), need) == "2 CPUs, 0 GPUs and 6.2 GiB of memory"
 
 
 def test_the_pool_counts_resources_of_any_name() -> None:
-    pool = Pool([room("n1", 2), NodeRoom("n2", {"tpus": 4}, {"tpus": 4})])
-    assert [pool.take(Need(((name, 3),), Selector()), 1) for name in ("fpgas", "tpus", "tpus")] == [None, ["n2"], None]
+    pool = NodePool([room("n1", 2), NodeCapacity("n2", {"tpus": 4}, {"tpus": 4})])
+    assert [pool.take(NodeRequirements(((name, 3),), NodeSelector()), 1) for name in ("fpgas", "tpus", "tpus")] == [None, ["n2"], None]
 
 
 def test_a_head_without_cores_gets_no_jobs() -> None:
-    assert [found.id for found in rooms([node("head", cpus=0), node("n1")], [], {})] == ["n1"]
+    assert [found.id for found in list_node_capacities([node("head", cpus=0), node("n1")], [], {})] == ["n1"]
 
 
 def test_places_count_from_zero() -> None:
     placement = answers_on([want("a", nodes=2)], TWO)["a"]
-    assert isinstance(placement, Placement)
+    assert isinstance(placement, JobPlacement)
     assert [(n.index, n.node_id) for n in placement.nodes] == [(0, "n1"), (1, "n2")]
 
 
@@ -110,7 +110,7 @@ def test_places_count_from_zero() -> None:
 )
 def test_a_retry_goes_elsewhere(avoided: tuple[str, ...], count: int, placed: list[str]) -> None:
     answer = answers_on([want("a", nodes=count)], [room(n, 2) for n in ("n1", "n2", "n3")], avoided)["a"]
-    assert isinstance(answer, Placement)
+    assert isinstance(answer, JobPlacement)
     assert [place.node_id for place in answer.nodes] == placed
 
 
@@ -131,7 +131,7 @@ LOST = {"state": AttemptState.ENDED, "outcome": Outcome.LOST, "nodes": (NodePlac
 def test_which_nodes_are_suspect(of_attempt: dict[str, Any] | None, blamed: str | None, expected: set[str]) -> None:
     incident = Incident("job-aaaaaaaaaaaa", 1, 0, NOW, "node_lost", FailureClass.INFRASTRUCTURE, "", "relaunch", blamed_node=blamed)
     known = job(open_incidents=(incident,) if blamed else ())
-    assert suspects(known, None if of_attempt is None else attempt(**of_attempt)) == expected
+    assert find_suspect_nodes(known, None if of_attempt is None else attempt(**of_attempt)) == expected
 
 
 KEY = ("job-aaaaaaaaaaaa", 1)
@@ -149,7 +149,7 @@ FREE: list[tuple[str, Node, dict[str, Any], bool, float | None]] = [
 @pytest.mark.parametrize(("machine", "of_attempt", "known", "free"), [row[1:] for row in FREE], ids=[row[0] for row in FREE])
 def test_free_room(machine: Node, of_attempt: dict[str, Any], known: bool, free: float | None) -> None:
     attempts = [attempt(**of_attempt)] if of_attempt else []
-    found = rooms([machine], attempts, {KEY: seen()} if known else {})
+    found = list_node_capacities([machine], attempts, {KEY: seen()} if known else {})
     assert [r.free[CPUS] for r in found] == ([] if free is None else [free])
 
 
@@ -165,9 +165,9 @@ def test_many_jobs_on_many_nodes_are_placed_as_one_by_one_would_be() -> None:
         fitting = sorted((left - need, name) for name, left in free.items() if left >= need)
         answer = answers[each.id]
         if len(fitting) < count:
-            assert isinstance(answer, Waiting)
+            assert isinstance(answer, WaitExplanation)
             continue
-        assert isinstance(answer, Placement)
+        assert isinstance(answer, JobPlacement)
         assert [place.node_id for place in answer.nodes] == [name for _, name in fitting[:count]]
         placed += 1
         for place in answer.nodes:
@@ -194,5 +194,5 @@ def test_far_back_in_the_queue_a_start_changes_few_messages() -> None:
     ],
 )
 def test_a_job_spreads_over_machines(count: int, options: dict[str, Any], chosen: str) -> None:
-    pool = Pool([NodeRoom(node_id, {CPUS: 1}, {CPUS: 1}, node_id[0]) for node_id in ("a1", "a2", "a3", "b1", "b2")])
-    assert pool.take(Need(((CPUS, 1),), Selector()), count, **options) == chosen.split()
+    pool = NodePool([NodeCapacity(node_id, {CPUS: 1}, {CPUS: 1}, node_id[0]) for node_id in ("a1", "a2", "a3", "b1", "b2")])
+    assert pool.take(NodeRequirements(((CPUS, 1),), NodeSelector()), count, **options) == chosen.split()

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from benchmarks.replay import Job, Replay
 from orchestrator.core.model.projects import ANY_TYPE, Project
-from orchestrator.core.model.workloads import Rules
-from orchestrator.core.scheduling.scheduler import Schedule
+from orchestrator.core.model.workloads import SchedulerConfig
+from orchestrator.core.scheduling.scheduler import SchedulingResult
 from tests.orchestrator.core.scheduling.floor import node_rooms, wants
 
 pytestmark = pytest.mark.slow
@@ -24,7 +24,7 @@ EXAMPLES = settings(max_examples=120, deadline=None, derandomize=True, database=
 
 
 @st.composite
-def clusters(draw: st.DrawFn) -> tuple[list[str], Rules]:
+def clusters(draw: st.DrawFn) -> tuple[list[str], SchedulerConfig]:
     """The quotas promise no more than there is."""
     types = draw(st.lists(st.sampled_from(["H100", "H100", "A100"]), min_size=1, max_size=7))
     left, projects = Counter(types) if draw(st.booleans()) else Counter({ANY_TYPE: len(types)}), {}
@@ -33,7 +33,7 @@ def clusters(draw: st.DrawFn) -> tuple[list[str], Rules]:
         left.subtract(quota)
         limit = draw(st.sampled_from([None, None, 8 * sum(quota.values()) + 8]))
         projects[name] = Project(name, {kind: 8 * nodes for kind, nodes in quota.items()}, limit, draw(st.sampled_from([1.0, 1.0, 3.0])))
-    return types, Rules(draw(st.sampled_from(["fifo", "least_run_time"])), projects=projects)
+    return types, SchedulerConfig(draw(st.sampled_from(["fifo", "least_run_time"])), projects=projects)
 
 
 @st.composite
@@ -51,7 +51,7 @@ def jobs(draw: st.DrawFn, seconds: st.SearchStrategy[float], span_s: float) -> l
     return made
 
 
-def check_pass(cluster: Replay, decided: Schedule) -> None:
+def check_pass(cluster: Replay, decided: SchedulingResult) -> None:
     """The replay itself refuses to give out room that is not free."""
     for name, project in cluster.rules.projects.items():
         own = [job.holder for job in cluster.running.values() if job.holder and job.request.project == name]
@@ -62,7 +62,7 @@ def check_pass(cluster: Replay, decided: Schedule) -> None:
 
 @EXAMPLES
 @given(clusters(), jobs(st.just(1e9), 60.0))
-def test_without_arrivals_and_new_levels_preemptions_end(made: tuple[list[str], Rules], endless: list[Job]) -> None:
+def test_without_arrivals_and_new_levels_preemptions_end(made: tuple[list[str], SchedulerConfig], endless: list[Job]) -> None:
     """No minimum run slows a circle of preemptions down, and the run ends before the first level does."""
     cluster = Replay(node_rooms(made[0]), replace(made[1], min_run_s=0.0), switch_s=0.3, after_pass=check_pass)
     cluster.submit(endless)
@@ -74,7 +74,7 @@ def test_without_arrivals_and_new_levels_preemptions_end(made: tuple[list[str], 
 
 @EXAMPLES
 @given(clusters(), jobs(st.floats(60.0, 6 * HOUR), 4 * HOUR))
-def test_every_job_ends_that_an_idle_cluster_would_start(made: tuple[list[str], Rules], finite: list[Job]) -> None:
+def test_every_job_ends_that_an_idle_cluster_would_start(made: tuple[list[str], SchedulerConfig], finite: list[Job]) -> None:
     cluster = Replay(node_rooms(made[0]), made[1], after_pass=check_pass)
     cluster.submit(finite)
     cluster.run()
@@ -95,7 +95,7 @@ def test_every_job_ends_that_an_idle_cluster_would_start(made: tuple[list[str], 
 )
 def test_an_endless_stream_of_small_jobs_starves_no_large_one(order: str, kind: str, small: list[tuple[int, float]], resumes: bool) -> None:
     projects = {"a": Project("a", {ANY_TYPE: 16}), "b": Project("b", {ANY_TYPE: 8})} if kind == "two quotas" else {}
-    rules = Rules(order, max_wait_s=2 * HOUR, projects=projects)  # type: ignore[arg-type]
+    rules = SchedulerConfig(order, max_wait_s=2 * HOUR, projects=projects)  # type: ignore[arg-type]
     large = Job(wants("large", nodes=2 if projects else 3, project="a", created_at=1000.0), HOUR)
     cluster, at, stream = Replay(node_rooms(["H100"] * 3), rules), 0.0, list[Job]()
     while at < 5 * HOUR:  # they ask for the whole cluster

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.model.claims import Claim, Eviction, Remedy
+from orchestrator.core.model.claims import CapacityClaim, EvictionKind, PlannedEviction
 from orchestrator.core.model.projects import Project
-from orchestrator.core.model.workloads import Holder, Request, Rules
-from orchestrator.core.scheduling.demand import demand
+from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
+from orchestrator.core.scheduling.demand import compute_demand
 from orchestrator.core.scheduling.scheduler import CLAIM_S, CONFIRM_S
 from tests.orchestrator.core.scheduling.floor import NOW, decide, holds, need, outcome, quotas, wants
 
@@ -92,7 +92,7 @@ HALVES = quotas(a=8, b=8)
 TYPED = quotas(a=Project("a", {"H100": 8}), b=Project("b", {"A100": 8}))
 LIMITED = quotas(a=Project("a", limit=8))
 WEIGHTED = quotas(a=Project("a", weight=3), b=Project("b"))
-QUOTAS: dict[str, tuple[Rules, Any, list[Any], dict[str, str]]] = {
+QUOTAS: dict[str, tuple[SchedulerConfig, Any, list[Any], dict[str, str]]] = {
     "idle quota is lent": (HALVES, 2, [holds("x", "0", **A), wants("w", **A, **YOUNG)], {"w": "1"}),
     "and taken back, whatever the age": (
         HALVES, 2, [holds("x", "0", **A, created_at=1.0), holds("y", "1", **A), wants("w", **B, **YOUNG)], {"w": "suspend y"},
@@ -152,12 +152,15 @@ def test_projects_share(case: str) -> None:
 
 @pytest.mark.parametrize(("switch_s", "seconds"), [(0, 300), (15, 300), (60, 1200), (10**4, 3600)])
 def test_the_minimum_run_grows_with_the_switch(switch_s: float, seconds: float) -> None:
-    assert Rules().min_run_for(switch_s) == seconds
+    assert SchedulerConfig().min_run_for(switch_s) == seconds
 
 
 @pytest.mark.parametrize(("run_h", "waited_h", "level"), [(0.2, 0, 1), (0.3, 0, 2), (20, 0, 5), (20, 120, 3), (0.2, 120, 1), (20, 240, 0)])
 def test_levels_rise_with_run_time_and_fall_with_a_long_wait(run_h: float, waited_h: float, level: int) -> None:
-    assert (Rules("least_run_time").level(3600 * run_h, 3600 * waited_h), Rules().level(3600 * run_h, 3600 * waited_h)) == (level, 0)
+    assert (
+        SchedulerConfig("least_run_time").level(3600 * run_h, 3600 * waited_h),
+        SchedulerConfig().level(3600 * run_h, 3600 * waited_h),
+    ) == (level, 0)
 
 
 class TestASavedClaim:
@@ -189,13 +192,13 @@ class TestASavedClaim:
 
 def test_the_autoscaler_hears_of_jobs_that_more_nodes_would_help() -> None:
     running = [holds("x", "0", **A, **FIRM)]
-    assert demand(decide(1, *running), running) == ()
-    assert demand(decide(1, *running, wants("w", **A), rules=LIMITED), running) == ()
-    assert dict(demand(decide(1, *running, wants("v", nodes=2), wants("w", 4)), running)) == {need(8): 3, need(4): 1}
+    assert compute_demand(decide(1, *running), running) == ()
+    assert compute_demand(decide(1, *running, wants("w", **A), rules=LIMITED), running) == ()
+    assert dict(compute_demand(decide(1, *running, wants("v", nodes=2), wants("w", 4)), running)) == {need(8): 3, need(4): 1}
 
 
 @pytest.mark.parametrize(("rules", "obstacle"), [(quotas(a=16), "QUOTA"), (quotas(a=Project("a", limit=16)), "LIMIT")])
-def test_small_jobs_do_not_starve_a_large_one_of_their_project(rules: Rules, obstacle: str) -> None:
+def test_small_jobs_do_not_starve_a_large_one_of_their_project(rules: SchedulerConfig, obstacle: str) -> None:
     jobs = [holds("x", "0", **A, **FIRM), wants("big", nodes=2, **A, **FIRM), wants("small", **A, **FIRM, **YOUNG)]
     assert outcome(decide(4, *jobs, rules=rules)) == {"big": obstacle, "small": obstacle}
     assert outcome(decide(4, jobs[0], wants("never", nodes=3, **A, **FIRM), jobs[2], rules=rules))["small"] == "1"
@@ -220,18 +223,18 @@ def test_a_claim_on_room_that_a_minimum_run_delays_does_not_bind() -> None:
 
 
 @pytest.mark.parametrize("rules", [quotas(a=8), quotas(b=Project("b", limit=0))])
-def test_a_claim_ends_with_the_quota_or_limit_that_it_came_from(rules: Rules) -> None:
+def test_a_claim_ends_with_the_quota_or_limit_that_it_came_from(rules: SchedulerConfig) -> None:
     claim = decide(1, victim := holds("x", "0", **A), wants("w", **B), rules=quotas(b=8)).claims["w"]
     assert decide(1, victim, wants("w", **B, claim=claim), rules=rules).claims == {}
 
 
 @pytest.mark.parametrize(("rules", "facts"), [(quotas(a=Project("a", limit=16)), {}), (quotas(a=16), FIRM)])
-def test_the_autoscaler_hears_of_no_more_than_a_project_may_use(rules: Rules, facts: dict[str, bool]) -> None:
+def test_the_autoscaler_hears_of_no_more_than_a_project_may_use(rules: SchedulerConfig, facts: dict[str, bool]) -> None:
     running, waiting = [holds("x", "0", **A, **FIRM)], [wants(f"w{number}", **A, **facts) for number in range(9)]
-    assert dict(demand(decide(1, *running, *waiting, rules=rules), running)) == {need(8): 2}
+    assert dict(compute_demand(decide(1, *running, *waiting, rules=rules), running)) == {need(8): 2}
 
 
-def grows(name: str, nodes: str, **facts: Any) -> Request:
+def grows(name: str, nodes: str, **facts: Any) -> PlacementRequest:
     return wants(name, barred=frozenset(nodes), **{"created_at": 10.0} | facts)
 
 
@@ -251,18 +254,18 @@ C: dict[str, Any] = {"project": "c"}
     ],
     ids=["a borrower grows as one", "no wait behind what never fits", "nor behind own GPUs", "priority at the limit", "the useful node"],
 )  # fmt: skip
-def test_corners(nodes: int, jobs: list[Request | Holder], rules: Rules, expected: dict[str, str]) -> None:
+def test_corners(nodes: int, jobs: list[PlacementRequest | RunningJob], rules: SchedulerConfig, expected: dict[str, str]) -> None:
     assert outcome(decide(nodes, *jobs, rules=rules)) == expected
 
 
 def test_a_claim_to_grow_does_not_turn_the_whole_job_into_a_borrower() -> None:
-    claim = Claim(("1",), (Eviction("x", 1, Remedy.SUSPEND, ("1",)),), NOW)
+    claim = CapacityClaim(("1",), (PlannedEviction("x", 1, EvictionKind.SUSPEND, ("1",)),), NOW)
     running = [holds("e", "0", **A, **ELASTIC), holds("x", "1", **C)]
     assert "w" not in decide(2, *running, grows("e", "0", **A, claim=claim), wants("w", **B), rules=quotas(a=8, b=8)).claims
 
 
 def test_the_autoscaler_hears_of_as_much_of_an_elastic_job_as_may_run() -> None:
-    assert demand(decide(0, wants("e", nodes=4, fewest=1, **A), rules=quotas(a=Project("a", limit=16))), []) == ((need(8), 2),)
+    assert compute_demand(decide(0, wants("e", nodes=4, fewest=1, **A), rules=quotas(a=Project("a", limit=16))), []) == ((need(8), 2),)
 
 
 def test_a_job_that_cannot_be_preempted_pushes_older_ones_out_of_the_quota_only_for_idle_gpus() -> None:

@@ -8,8 +8,8 @@ import pytest
 
 from keepstep.cli.spec_overrides import TEXT_FIELDS
 from orchestrator.core.spec.changes import with_changes
-from orchestrator.core.spec.errors import InvalidSpec, section_of
-from orchestrator.core.spec.job_spec import JobSpec, without_values
+from orchestrator.core.spec.errors import InvalidSpecError, section_model
+from orchestrator.core.spec.job_spec import JobSpec, split_secret_values
 
 BEFORE: dict[str, Any] = {
     "name": "a",
@@ -23,11 +23,11 @@ BEFORE: dict[str, Any] = {
 
 
 def after(**expected: Any) -> JobSpec:
-    return without_values(JobSpec.model_validate({**BEFORE, **expected}))[0]
+    return split_secret_values(JobSpec.model_validate({**BEFORE, **expected}))[0]
 
 
 def changed(changes: dict[str, Any]) -> JobSpec:
-    return without_values(with_changes(after(), changes))[0]
+    return split_secret_values(with_changes(after(), changes))[0]
 
 
 @pytest.mark.parametrize(
@@ -77,14 +77,14 @@ def test_a_change_touches_what_it_names_only(changes: dict[str, Any], expected: 
     ],
 )
 def test_a_bad_change_gets_the_same_error_as_a_new_spec(changes: dict[str, Any], field: str, says: str) -> None:
-    with pytest.raises(InvalidSpec) as caught:
+    with pytest.raises(InvalidSpecError) as caught:
         changed(changes)
     assert [problem.field for problem in caught.value.problems] == [field]
     assert says in caught.value.problems[0].message
 
 
 def test_the_value_of_a_secret_is_in_no_error() -> None:
-    with pytest.raises(InvalidSpec) as caught:
+    with pytest.raises(InvalidSpecError) as caught:
         changed({"secrets.NEW": ["hunter2"]})
     assert "hunter2" not in str(caught.value)
 
@@ -92,7 +92,7 @@ def test_the_value_of_a_secret_is_in_no_error() -> None:
 def test_the_command_line_knows_which_fields_take_text() -> None:
     fields = dict(JobSpec.model_fields)
     for name, info in JobSpec.model_fields.items():
-        fields |= {f"{name}.{inner}": one for inner, one in getattr(section_of(info), "model_fields", {}).items()}
+        fields |= {f"{name}.{inner}": one for inner, one in getattr(section_model(info), "model_fields", {}).items()}
     kinds: dict[str, type] = {"working_dir": str}
     for name, info in fields.items():
         if get_origin(info.annotation) in (tuple, dict):

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.core.spec.errors import problems
-from orchestrator.core.spec.job_spec import JobSpec, dump, shown
+from orchestrator.core.spec.errors import list_field_errors
+from orchestrator.core.spec.job_spec import JobSpec, dump_redacted_spec, dump_spec
 
 BASE: dict[str, Any] = {"name": "a", "framework": "pytorch", "command": ["python", "train.py"]}
 
@@ -17,7 +17,7 @@ def errors_for(**changes: Any) -> dict[str, str]:
     """Return the message for each field of a spec that is refused."""
     with pytest.raises(ValidationError) as caught:
         JobSpec.model_validate({**BASE, **changes})
-    found = problems(caught.value)
+    found = list_field_errors(caught.value)
     assert len({p.field for p in found}) == len(found)
     return {p.field: p.message for p in found}
 
@@ -29,7 +29,7 @@ HIDDEN = "\x9b\xad\u200b\u200e\u200f\u202a\u202e\u2060\u2066\u2069\ufeff\U000e00
 def test_a_name_is_kept_exactly(name: str) -> None:
     spec = JobSpec.model_validate({**BASE, "name": name})
     assert spec.name == name
-    assert JobSpec.model_validate(dump(spec)) == spec
+    assert JobSpec.model_validate(dump_spec(spec)) == spec
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ ARGV = ["python", "show.py", "a b", "{'k':{'n':1}}", "", "--x=$HOME", "é\n", "*
 def test_a_command_is_kept_byte_for_byte() -> None:
     spec = JobSpec.model_validate({**BASE, "command": ARGV})
     assert list(spec.command) == ARGV
-    assert dump(JobSpec.model_validate_json(spec.model_dump_json()))["command"] == ARGV
+    assert dump_spec(JobSpec.model_validate_json(spec.model_dump_json()))["command"] == ARGV
 
 
 @pytest.mark.parametrize(
@@ -220,7 +220,7 @@ def test_storage_without_a_secret_is_taken(url: str) -> None:
 def test_a_url_with_a_secret_in_the_environment_is_not_shown() -> None:
     env = {f"URL_{number}": url for number, url in enumerate(WITH_SECRETS)} | {"DOCS": "https://x.org/a?page=2"}
     spec = JobSpec.model_validate({**BASE, "env": env})
-    assert [name for name, value in shown(spec)["env"].items() if value is not None] == ["DOCS"]
+    assert [name for name, value in dump_redacted_spec(spec)["env"].items() if value is not None] == ["DOCS"]
 
 
 def test_reserved_names_are_reported_along_with_bad_values() -> None:
@@ -241,5 +241,5 @@ def test_hidden_fields_are_valid_but_not_in_the_schema() -> None:
     assert not hidden & schema["properties"].keys()
     assert list(schema["$defs"]["Success"]["properties"]) == ["steps"]
     fields = {"name": "a", "framework": "plain", "command": ["true"]}
-    old = shown(JobSpec.model_validate(fields | {"trial": {"steps": 5}, "success": {"files": ["model.pt"]}}))
+    old = dump_redacted_spec(JobSpec.model_validate(fields | {"trial": {"steps": 5}, "success": {"files": ["model.pt"]}}))
     assert (old["trial"]["steps"], old["success"]["files"]) == (5, ["model.pt"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.core.spec.errors import problems
+from orchestrator.core.spec.errors import list_field_errors
 from orchestrator.core.spec.job_spec import JobSpec
 
 BASE = {"name": "a", "framework": "plain", "command": ["true"], "inputs": {"base": "/data"}}
@@ -16,4 +16,4 @@ def test_an_output_cannot_be_in_an_input(path: str) -> None:
     JobSpec.model_validate(BASE | {"outputs": {"model": "inputs/base-tuned"}})
     with pytest.raises(ValidationError) as caught:
         JobSpec.model_validate(BASE | {"outputs": {"model": path}})
-    assert [problem.field for problem in problems(caught.value)] == ["outputs.model"]
+    assert [problem.field for problem in list_field_errors(caught.value)] == ["outputs.model"]

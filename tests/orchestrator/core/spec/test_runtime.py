@@ -8,7 +8,7 @@ import pytest
 from pydantic import ValidationError
 
 from orchestrator.core.spec.changes import with_changes
-from orchestrator.core.spec.errors import problems
+from orchestrator.core.spec.errors import list_field_errors
 from orchestrator.core.spec.job_spec import JobSpec
 
 BASE = {"name": "a", "framework": "plain", "command": ["true"]}
@@ -31,7 +31,7 @@ BASE = {"name": "a", "framework": "plain", "command": ["true"]}
 def test_a_mistake_names_the_field_and_the_remedy(runtime: dict[str, Any], field: str, said: str) -> None:
     with pytest.raises(ValidationError) as caught:
         JobSpec.model_validate(BASE | {"runtime": runtime})
-    (problem,) = problems(caught.value)
+    (problem,) = list_field_errors(caught.value)
     assert (problem.field, said in problem.message, "hunter2" in problem.message) == (field, True, False)
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.core.placement.node_capacity import idle_pool
-from orchestrator.core.scheduling.explanations import never_fits
-from orchestrator.core.spec.errors import InvalidSpec
+from orchestrator.core.scheduling.explanations import explain_unschedulable
+from orchestrator.core.spec.errors import InvalidSpecError
 from orchestrator.core.submission.spec_defaults import apply_defaults, derive_name
 from tests.orchestrator.make import node, spec
 
@@ -82,14 +82,14 @@ def test_a_full_node_still_has_room_for_a_small_job(machine: Node, split: list[i
 
 @pytest.mark.parametrize(("command", "nodes"), [("python a.py", 1024), ("torchrun --nproc 65 a.py", 1), ("torchrun --nproc 0 a.py", 1)])
 def test_chosen_ranks_have_the_usual_limits(command: str, nodes: int) -> None:
-    with pytest.raises(InvalidSpec, match=r"resources\.processes_per_node: "):
+    with pytest.raises(InvalidSpecError, match=r"resources\.processes_per_node: "):
         apply_defaults(spec(framework="pytorch", command=command, resources={"nodes": nodes, "gpus_per_node": 16}), [])
 
 
 @pytest.mark.parametrize("launcher", ["torchrun --nproc-per-node 4", "accelerate launch", "deepspeed"])
 def test_no_member_of_a_sweep_runs_its_launcher_once_per_rank(launcher: str) -> None:
     sweep = {"parameters": {"FLAG": ["-a", "-b 1", "--amp=true"]}}
-    with pytest.raises(InvalidSpec, match="command: starts a launcher"):
+    with pytest.raises(InvalidSpecError, match="command: starts a launcher"):
         apply_defaults(spec(framework="pytorch", command=f"{launcher} a.py $FLAG", resources={"gpus_per_node": 4}, sweep=sweep), [])
 
 
@@ -115,6 +115,6 @@ def test_a_job_is_named_after_its_script(command: str) -> None:
 
 
 def test_a_cluster_without_gpus_says_so() -> None:
-    waiting = never_fits(spec(resources={"gpus_per_node": 8, "gpu_type": "H100"}).resources, idle_pool([node("a")]))
+    waiting = explain_unschedulable(spec(resources={"gpus_per_node": 8, "gpu_type": "H100"}).resources, idle_pool([node("a")]))
     assert waiting is not None
     assert waiting.message.endswith("GPU type H100; the nodes that take jobs have no GPUs")

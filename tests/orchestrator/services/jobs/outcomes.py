@@ -8,12 +8,12 @@ import pytest
 
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
-from orchestrator.errors import NotFound, Refused
+from orchestrator.errors import NotFoundError, RefusedError
 from tests.orchestrator.control_plane import Place
 
 
 def error_code(call: Any, *arguments: Any) -> str:
-    with pytest.raises((NotFound, Refused)) as caught:
+    with pytest.raises((NotFoundError, RefusedError)) as caught:
         call(*arguments)
     return str(caught.value.code)
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from orchestrator.core.model.states import JobState
-from orchestrator.core.spec.errors import InvalidSpec
-from orchestrator.errors import KeyReused
+from orchestrator.core.spec.errors import InvalidSpecError
+from orchestrator.errors import KeyReusedError
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.make import spec
 from tests.orchestrator.services.jobs.outcomes import error_code, failed_job
@@ -144,7 +144,7 @@ def test_a_retry_continues_with_other_settings(place: Place) -> None:
     assert error_code(lambda: place.submission.retry(parent.id, changes={"bundle": "b" * 64})) == "bundle_not_found"
     assert place.submission.retry(parent.id, changes={"bundle": "a" * 64})[0].spec.bundle == "a" * 64
     place.submission.retry(parent.id, None, "key", {"priority": 7})
-    with pytest.raises(KeyReused):
+    with pytest.raises(KeyReusedError):
         place.submission.retry(parent.id, None, "key", {"priority": 8})
 
 
@@ -172,7 +172,7 @@ def test_a_start_that_is_not_possible_names_its_field(place: Place) -> None:
 
     def refused(**start: Any) -> str:
         before = place.store.jobs(None, {}, 50, None)
-        with pytest.raises(InvalidSpec) as caught:
+        with pytest.raises(InvalidSpecError) as caught:
             place.submit(start_from=start)
         assert place.store.jobs(None, {}, 50, None) == before
         return str(caught.value)
@@ -192,7 +192,7 @@ def test_only_a_pinned_checkpoint_of_a_running_job_is_taken(place: Place) -> Non
     while (place.service.job(source.id).checkpoint_step or 0) < 40:
         place.look()
     wanted = spec(start_from={"job": source.id})
-    with pytest.raises(InvalidSpec, match=f"pin it first: `keepstep checkpoints pin {source.id} 40`"):
+    with pytest.raises(InvalidSpecError, match=f"pin it first: `keepstep checkpoints pin {source.id} 40`"):
         place.validator.starts_from(wanted)
     (older,) = (c for c in place.store.checkpoints(source.id, 9, None)[0] if c.step == 20)
     place.store.save_pin(source.id, older.url, 1.0)

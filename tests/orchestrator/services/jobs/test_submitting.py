@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.core.model.states import JobState
-from orchestrator.core.scheduling.outcomes import Placement, Waiting
+from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from orchestrator.core.spec.job_spec import JOB_ID
-from orchestrator.errors import KeyReused, Refused
+from orchestrator.errors import KeyReusedError, RefusedError
 from orchestrator.services.jobs.submission import new_job_id
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.make import spec
@@ -32,7 +32,7 @@ def test_submit_is_idempotent_by_key(place: Place) -> None:
     first, new = place.submission.submit(spec(), "key", "hash")
     again, renewed = place.submission.submit(spec(), "key", "hash")
     assert (first.id, new, renewed) == (again.id, True, False)
-    with pytest.raises(KeyReused):
+    with pytest.raises(KeyReusedError):
         place.submission.submit(spec(), "key", "other")
 
 
@@ -42,18 +42,18 @@ def test_a_bundle_must_have_been_uploaded(place: Place) -> None:
 
 
 def test_plan_predicts_the_placement_and_changes_nothing(place: Place) -> None:
-    assert isinstance(place.planner.plan(spec()), Placement)
+    assert isinstance(place.planner.plan(spec()), JobPlacement)
     place.submit(resources={"cpus_per_node": 4})
     place.clock.at += 1
     answer = place.planner.plan(spec())
-    assert isinstance(answer, Waiting)
+    assert isinstance(answer, WaitExplanation)
     assert answer.message.endswith("position 1 in the queue")
     assert len(place.store.jobs(None, {}, 50, None)[0]) == 1
 
 
 def test_a_name_shared_by_active_jobs_is_ambiguous(place: Place) -> None:
     ids = {place.submit().id, place.submit().id}
-    with pytest.raises(Refused, match=" and | ".join(ids)) as caught:
+    with pytest.raises(RefusedError, match=" and | ".join(ids)) as caught:
         place.service.cancel("a")
     assert caught.value.code == "ambiguous_name"
     place.service.cancel(ids.pop())

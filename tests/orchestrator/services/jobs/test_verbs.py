@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.core.actions import JobStep
-from orchestrator.core.lifecycle.allowed_requests import TABLE, Effect, Standing, Verb
-from orchestrator.core.model.entities import Event
-from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.lifecycle.allowed_requests import TABLE, EffectiveState, JobVerb, VerbEffect
+from orchestrator.core.model.entities import JobEvent
+from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.errors import Unavailable
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.services.jobs.outcomes import error_code
@@ -22,7 +22,7 @@ def test_cancel_is_idempotent_and_stops_at_final_jobs(place: Place) -> None:
     job = place.submit()
     with ThreadPoolExecutor(10) as pool:
         answers = list(pool.map(lambda _: place.service.cancel(job.id, 3.0), range(10)))
-    assert {(a.desired, a.grace_s) for a in answers} == {(Desired.CANCEL, 3.0)}
+    assert {(a.desired, a.grace_s) for a in answers} == {(DesiredJobState.CANCEL, 3.0)}
     place.look()
     assert place.service.cancel(job.id).state is JobState.CANCELLED
     assert [e.reason for e in place.store.events(job.id, 200, None)[0]].count("CancelRequested") == 1
@@ -50,7 +50,7 @@ def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> Non
     job = place.submit(command=["train", "60"], timeouts={"grace_s": 2})
     place.look(8)
     first, second = place.service.suspend(job.id), place.service.suspend(job.id)
-    assert (first.desired, first.state, second) == (Desired.SUSPEND, JobState.RUNNING, first)
+    assert (first.desired, first.state, second) == (DesiredJobState.SUSPEND, JobState.RUNNING, first)
     place.look(1)
     assert (place.service.job(job.id).state, place.service.job(job.id).reason) == (JobState.RUNNING, "SuspendRequested")
     place.look(12)
@@ -100,36 +100,36 @@ def test_resume_while_it_is_being_suspended_makes_no_second_group(place: Place, 
 
 
 STANDING = {
-    Standing.PENDING: (JobState.PENDING, Desired.RUN),
-    Standing.ACTIVE: (JobState.RUNNING, Desired.RUN),
-    Standing.SUSPENDING: (JobState.RUNNING, Desired.SUSPEND),
-    Standing.SUSPENDED: (JobState.SUSPENDED, Desired.SUSPEND),
-    Standing.CANCELLING: (JobState.CANCELLING, Desired.CANCEL),
-    Standing.ENDED: (JobState.FAILED, Desired.RUN),
-    Standing.CANCELLED: (JobState.CANCELLED, Desired.CANCEL),
+    EffectiveState.PENDING: (JobState.PENDING, DesiredJobState.RUN),
+    EffectiveState.ACTIVE: (JobState.RUNNING, DesiredJobState.RUN),
+    EffectiveState.SUSPENDING: (JobState.RUNNING, DesiredJobState.SUSPEND),
+    EffectiveState.SUSPENDED: (JobState.SUSPENDED, DesiredJobState.SUSPEND),
+    EffectiveState.CANCELLING: (JobState.CANCELLING, DesiredJobState.CANCEL),
+    EffectiveState.ENDED: (JobState.FAILED, DesiredJobState.RUN),
+    EffectiveState.CANCELLED: (JobState.CANCELLED, DesiredJobState.CANCEL),
 }
 
 
-@pytest.mark.parametrize(("verb", "at"), [(verb, at) for verb in TABLE for at in Standing])
-def test_every_verb_does_what_its_table_says(place: Place, verb: Verb, at: Standing) -> None:
+@pytest.mark.parametrize(("verb", "at"), [(verb, at) for verb in TABLE for at in EffectiveState])
+def test_every_verb_does_what_its_table_says(place: Place, verb: JobVerb, at: EffectiveState) -> None:
     state, desired = STANDING[at]
     job = place.submit()
-    known = place.store.save_intent(replace(job, desired=desired), Event(job.id, 1.0, "Wanted", "so it was"))
-    place.store.save_step(JobStep(replace(known, state=state, ended_at=1.0 if state.final else None), None), place.lease.require())
+    known = place.store.save_intent(replace(job, desired=desired), JobEvent(job.id, 1.0, "Wanted", "so it was"))
+    place.store.save_step(JobUpdate(replace(known, state=state, ended_at=1.0 if state.final else None), None), place.lease.require())
     before, said = place.service.job(job.id), TABLE[verb][at]
-    service = {Verb.RETRY: place.submission, Verb.DELETE: place.deletion}.get(verb, place.service)
-    if not isinstance(said, Effect):
+    service = {JobVerb.RETRY: place.submission, JobVerb.DELETE: place.deletion}.get(verb, place.service)
+    if not isinstance(said, VerbEffect):
         assert error_code(getattr(service, verb), job.id) == said
         assert place.service.job(job.id) == before
         return
     getattr(service, verb)(job.id)
-    if verb is Verb.RETRY:
+    if verb is JobVerb.RETRY:
         assert place.service.job(job.id) == before
         assert {j.parent for j in place.store.jobs(None, {}, 9, None)[0]} == {job.id, None}
-    elif verb is Verb.DELETE:
+    elif verb is JobVerb.DELETE:
         assert error_code(place.service.job, job.id) == "job_not_found"
     else:
-        assert (place.service.job(job.id) == before) == (said is Effect.ALREADY)
+        assert (place.service.job(job.id) == before) == (said is VerbEffect.ALREADY)
 
 
 @pytest.mark.slow
@@ -142,7 +142,7 @@ def test_only_an_ended_job_that_keeps_nothing_pinned_is_deleted(place: Place, tm
     place.look(40)
     record = CheckpointRecord(job.id, 1, 0, 20, str(folder / "checkpoints/x"), 1, 1, 1, 1.0, 1.0)
     known = place.service.job(job.id)
-    place.store.save_step(JobStep(known, None, checkpoints=(record,)), place.lease.require())
+    place.store.save_step(JobUpdate(known, None, checkpoints=(record,)), place.lease.require())
     place.store.save_pin(job.id, record.url, 1.0)
     assert error_code(place.deletion.delete, job.id) == "checkpoint_pinned"
     assert folder.exists()

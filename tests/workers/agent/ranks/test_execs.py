@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.common.validation.secret_masking import EchoStream, Mask
-from keepstep.system.process_tree import os_state
+from keepstep.common.validation.secret_masking import EchoStreamMasker, SecretMask
+from keepstep.system.process_tree import read_process_state
 from tests.workers.local_agents import SCRIPT, Led, led, led_spec
 from workers.agent.actor import Agent
 from workers.agent.ranks import execs
 from workers.contract.execs import ExecInput, ExecOrder, Terminal
 from workers.contract.orders import (
-    Close,
+    CloseAgent,
     ShowStacks,
 )
 from workers.contract.secrets import Secrets
@@ -71,7 +71,7 @@ def beside_ranks(folder: Path, check: Callable[[Led, Agent], Awaitable[None]], s
 
 
 async def ended(group: Led, pids: list[int]) -> None:
-    await group.until(lambda: all(os_state(pid) in (None, "Z") for pid in pids), look=False)
+    await group.until(lambda: all(read_process_state(pid) in (None, "Z") for pid in pids), look=False)
 
 
 def test_a_command_gets_the_rank_s_environment_but_not_its_state(tmp_path: Path) -> None:
@@ -135,10 +135,10 @@ def test_nothing_outlives_a_command_its_client_or_the_job(tmp_path: Path, monkey
 
         pids = await last.pids()
         await group.launch()
-        assert all(os_state(pid) in ("R", "S") for pid in pids), "a restart of the ranks leaves it alone"
+        assert all(read_process_state(pid) in ("R", "S") for pid in pids), "a restart of the ranks leaves it alone"
         await agent.end_exec(never_read.token)
         assert not (tmp_path / "work" / "ran").exists()
-        await agent.apply(1, Close())
+        await agent.apply(1, CloseAgent())
         await ended(group, pids)
 
     beside_ranks(tmp_path, check)
@@ -168,5 +168,5 @@ def test_ranks_at_the_same_place_have_equal_stacks(tmp_path: Path) -> None:
     ],
 )
 def test_a_terminal_shows_keys_at_once_but_no_secret(typed: str, shown: list[str]) -> None:
-    stream = EchoStream(Mask([SECRET]))
+    stream = EchoStreamMasker(SecretMask([SECRET]))
     assert [*(stream.feed(key.encode()).decode() for key in typed), stream.end().decode()] == shown

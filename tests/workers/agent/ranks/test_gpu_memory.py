@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.accelerators import vendors
-from keepstep.accelerators.vendors import AMD, NVIDIA, Vendor
+from keepstep.accelerators.vendors import AMD, NVIDIA, GpuVendor
 from tests.workers.local_agents import Led, led, led_spec
 from workers.agent import generations
 from workers.agent.ranks import gpu_memory
@@ -151,6 +151,6 @@ def test_a_driver_that_hangs_does_not_keep_ranks_from_starting(gpu: Path, monkey
         pytest.param(AMD, {"HIP_VISIBLE_DEVICES": "1"}, "1", id="AMD"),
     ],
 )
-def test_which_gpus_belong_to_the_job(vendor: Vendor, env: dict[str, str], found: str) -> None:
+def test_which_gpus_belong_to_the_job(vendor: GpuVendor, env: dict[str, str], found: str) -> None:
     reading = {str(index): {"uuid": f"GPU-{name}1"} for index, name in enumerate("abc")}
     assert "".join(gpus_of_job(reading, vendor, env)) == found

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.system.process_tree import descendants
+from keepstep.system.process_tree import list_descendants
 from tests.keepstep.launcher.launcher_process import lives, wait_end
 from tests.workers.local_ranks import ranked
 from workers.contract.messages import RankReport
 from workers.evidence.stacks import take_stacks
-from workers.policy.diagnosis.hang_proof import Silence, judge_hang
-from workers.policy.diagnosis.verdict import Verdict, judge
+from workers.policy.diagnosis.hang_proof import GroupSilence, judge_hang
+from workers.policy.diagnosis.verdict import FailureVerdict, judge_failure
 
 SAVES = r"""
 import os, signal, sys, time
@@ -39,7 +39,7 @@ def test_only_the_main_process_of_each_rank_is_signaled_and_its_helpers_end_with
     async def run() -> tuple[tuple[RankReport, ...], list[str], list[int]]:
         async with ranked(tmp_path, SAVES, ranks=2) as one:
             await one.until(lambda: all({"up", "helper up"} <= set(one.log(n).splitlines()) for n in (0, 1)))
-            helpers = [pid for rank in one.ranks.pids().values() for pid in descendants(rank)]
+            helpers = [pid for rank in one.ranks.pids().values() for pid in list_descendants(rank)]
             one.ranks.terminate()
             one.ranks.terminate()  # a repeated call sends no second signal
             return await one.all_ended(), [one.log(n) for n in (0, 1)], helpers
@@ -50,7 +50,7 @@ def test_only_the_main_process_of_each_rank_is_signaled_and_its_helpers_end_with
         assert "saved, helper lives" in log
         assert "helper got SIGTERM" not in log
     assert [(r.exit_code, r.signaled_by_us) for r in reports] == [(0, True), (0, True)]
-    assert judge(reports) is None
+    assert judge_failure(reports) is None
     assert len(helpers) == 2
     assert all(wait_end(pid) or not lives(pid) for pid in helpers)
 
@@ -77,7 +77,7 @@ def test_a_deaf_rank_takes_no_time_from_another_and_is_ended_at_last(tmp_path: P
     heard, deaf = asyncio.run(run())
     assert (heard.exit_code, heard.signal, heard.signaled_by_us) == (0, None, True)
     assert (deaf.exit_code, deaf.signal, deaf.signaled_by_us) == (None, 9, True)
-    assert judge((heard, deaf)) is None
+    assert judge_failure((heard, deaf)) is None
 
 
 LOADER = """
@@ -107,13 +107,13 @@ for batch in torch.utils.data.DataLoader(Samples(), num_workers=2):
     ],
 )
 def test_a_data_loader_process_that_hangs_is_named_and_ends_with_its_rank(tmp_path: Path, does: str, why: str) -> None:
-    async def run() -> tuple[Verdict, list[int]]:
+    async def run() -> tuple[FailureVerdict, list[int]]:
         async with ranked(tmp_path, LOADER.format(does=does)) as one:
             await one.until(lambda: "at 50" in one.log(0))
-            children = descendants(one.ranks.pids()[0])
+            children = list_descendants(one.ranks.pids()[0])
             for _ in range(100):
                 (found,) = await asyncio.to_thread(take_stacks, one.ranks.pids())
-                verdict = judge_hang(one.ranks.reports(), {0: found}, Silence(12.0, 0.0, 10.0, "timeouts.hang_s"))
+                verdict = judge_hang(one.ranks.reports(), {0: found}, GroupSilence(12.0, 0.0, 10.0, "timeouts.hang_s"))
                 if why in verdict.evidence:
                     break
             await one.ranks.stop(0)

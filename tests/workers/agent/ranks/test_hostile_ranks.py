@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.protocol.notes import leave_note, notes
+from keepstep.protocol.notes import leave_note, read_notes
 from keepstep.reasons import EventReason
 from tests.workers.local_ranks import Ranked, ranked
 
@@ -62,7 +62,7 @@ os.truncate(shm / "board-0", 8192)
 def test_a_flood_of_notes_ends_and_leaves_room_for_other_reasons(tmp_path: Path) -> None:
     for key in range(300):
         leave_note(tmp_path, 0, EventReason.STAGE_STARTED, str(key), "again")
-    known = notes(tmp_path, ())
+    known = read_notes(tmp_path, ())
     assert [reason for _, reason, _ in known.values()] == ["StageStarted"] * 200 + ["RecordIncomplete"]
     leave_note(tmp_path, 0, EventReason.STATE_NOT_SAVED, "", "ema")
-    assert list(notes(tmp_path, known).values()) == [(0, "StateNotSaved", "ema")]
+    assert list(read_notes(tmp_path, known).values()) == [(0, "StateNotSaved", "ema")]

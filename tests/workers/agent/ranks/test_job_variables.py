@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.cli import spec_overrides
-from keepstep.common.validation.env_expansion import MAX_INSERTED, Expansion
+from keepstep.common.validation.env_expansion import MAX_INSERTED, VariableExpansion
 from keepstep.reasons import EventReason
 from tests.workers.local_agents import SCRIPT, led, led_spec
 from workers.contract.execs import ExecOrder
@@ -26,7 +26,7 @@ json.dump([helper.NAME, dict(os.environ)], open(f"seen-{os.environ['KEEPSTEP_RAN
 
 @pytest.mark.parametrize("text", ["$A/${A}x$Ax", "5$ $", "$PRICE", "${EMPTY:-$A}${A:-x}", "x${A:+:${A}}${NONE:+:$NONE}", "{$A}"])
 def test_a_value_expands_as_in_a_shell(text: str) -> None:
-    assert Expansion({"X": text}, NODE).values["X"] == subprocess.check_output(
+    assert VariableExpansion({"X": text}, NODE).values["X"] == subprocess.check_output(
         ["/bin/sh", "-c", f'printf %s "{text}"'], env=NODE, text=True
     )
 
@@ -42,19 +42,19 @@ def test_a_value_expands_as_in_a_shell(text: str) -> None:
     ],
 )
 def test_escapes_other_variables_and_unset_ones(env: dict[str, str], value: str, problems: list[str]) -> None:
-    expansion = Expansion(env, NODE)
+    expansion = VariableExpansion(env, NODE)
     assert (expansion.values["X"], list(expansion.problems)) == (value, problems)
 
 
 def test_variables_that_repeat_each_other_stay_small() -> None:
-    expansion = Expansion({f"V{n + 1}": f"$V{n}$V{n}" for n in range(24)}, {"V0": "x"})
+    expansion = VariableExpansion({f"V{n + 1}": f"$V{n}$V{n}" for n in range(24)}, {"V0": "x"})
     assert sum(map(len, expansion.values.values())) < 2 * MAX_INSERTED
     assert "at most 128 KiB" in expansion.problems["V17"]
 
 
 def test_a_value_from_the_users_shell_is_not_expanded_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PRICE", "$A")
-    assert spec_overrides.read(["env.PRICE", "secrets.PRICE"]) == {"env.PRICE": "$$A", "secrets.PRICE": "$A"}
+    assert spec_overrides.parse_changes(["env.PRICE", "secrets.PRICE"]) == {"env.PRICE": "$$A", "secrets.PRICE": "$A"}
 
 
 @pytest.mark.slow

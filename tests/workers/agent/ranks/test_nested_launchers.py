@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.command.command_line import words
+from keepstep.command.command_line import split_command
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.rank.claim import rank_mismatch
+from keepstep.rank.claim import find_rank_mismatch
 from tests.workers.agent.shell_jobs import run_job
 from tests.workers.local_ranks import ranked
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.diagnosis.rank_progress import settled
-from workers.policy.diagnosis.verdict import judge
+from workers.policy.diagnosis.rank_progress import mark_ended_if_raised
+from workers.policy.diagnosis.verdict import judge_failure
 
 STARTS = "import keepstep\nrun = keepstep.start('plain')\nprint('started', run.rank, 'of', run.world_size, flush=True)\n"
 FORKS = """
@@ -120,7 +120,7 @@ def test_the_error_of_a_tool_that_runs_as_it_is_has_no_cause_of_ours(tmp_path: P
 )
 def test_the_processes_of_a_script_meet(tmp_path: Path, command: str, strategy: str, ranks: int, expected: list[str]) -> None:
     fields = {"framework": "pytorch", "strategy": strategy, "processes_per_node": ranks}
-    results, classes, logs = run_job(tmp_path, REDUCES, command=tuple(words(command)), **fields)
+    results, classes, logs = run_job(tmp_path, REDUCES, command=tuple(split_command(command)), **fields)
     assert (results, classes) == (expected, []), logs
 
 
@@ -138,10 +138,10 @@ def test_the_processes_of_a_script_meet(tmp_path: Path, command: str, strategy: 
 )
 def test_what_cannot_run_is_an_error_of_the_user(tmp_path: Path, script: str, command: str, ranks: int, message: str) -> None:
     async def case() -> RankReport:
-        async with ranked(tmp_path, script, ranks, command=tuple(words(command))) as one:
+        async with ranked(tmp_path, script, ranks, command=tuple(split_command(command))) as one:
             return (await one.until(lambda: [r for r in one.ranks.reports() if r.failed_at is not None]))[0]
 
-    verdict = judge([settled(asyncio.run(case()), math.inf)])  # though its launcher may not end by itself
+    verdict = judge_failure([mark_ended_if_raised(asyncio.run(case()), math.inf)])  # though its launcher may not end by itself
     assert verdict is not None
     assert verdict.kind is FailureClass.USER
     assert message in verdict.evidence
@@ -273,5 +273,5 @@ def test_a_single_process_per_rank_runs_under_any_launcher(
     ],
 )
 def test_what_contradicts_a_place(place: RankPosition, env: dict[str, str], expected: str | None) -> None:
-    found = rank_mismatch(place, env, None)
+    found = find_rank_mismatch(place, env, None)
     assert found is None if expected is None else expected in str(found)

@@ -9,9 +9,9 @@ import pytest
 
 from keepstep.accelerators.error_texts import ABORTED_BY_GLOO
 from keepstep.frameworks.registry import ABORTED_BY_JAX
-from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.formats.slots import list_snapshots
 from tests.workers.local_ranks import ranked
-from workers.policy.diagnosis.verdict import secondary
+from workers.policy.diagnosis.verdict import is_secondary_failure
 
 ENDS = """
 import sys
@@ -41,7 +41,7 @@ def test_only_a_good_end_keeps_the_last_step(tmp_path: Path, end: str, code: int
     async def run() -> int | None:
         async with ranked(tmp_path, ENDS.format(end=end), snapshot_every_steps=2) as one:
             (report,) = await one.all_ended()
-            assert {holding.step for holding in holdings(one.shm, [0], verify=True)} == steps, one.log(0)
+            assert {holding.step for holding in list_snapshots(one.shm, [0], verify=True)} == steps, one.log(0)
             return report.exit_code
 
     assert asyncio.run(run()) == code
@@ -53,6 +53,6 @@ def test_a_long_stack_does_not_hide_that_a_lost_peer_aborted_the_rank(tmp_path: 
 
     async def run() -> list[bool]:
         async with ranked(tmp_path, script, len(lines)) as one:
-            return [secondary(report) for report in await one.all_ended()]
+            return [is_secondary_failure(report) for report in await one.all_ended()]
 
     assert asyncio.run(run()) == [True, True, False]

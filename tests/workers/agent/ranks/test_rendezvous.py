@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.system.process_tree import descendants
+from keepstep.system.process_tree import list_descendants
 from tests.workers.local_ranks import Ranked, ranked
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 
@@ -28,7 +28,7 @@ def time_to_import_torch(monkeypatch: pytest.MonkeyPatch) -> None:
 def listener(one: Ranked, port: int) -> int:
     """The process below the launcher that listens there."""
     assert one.launcher.pid is not None
-    found = [pid for pid in descendants(one.launcher.pid) for each in psutil.Process(pid).net_connections() if each.laddr.port == port]
+    found = [pid for pid in list_descendants(one.launcher.pid) for each in psutil.Process(pid).net_connections() if each.laddr.port == port]
     return found[0]
 
 

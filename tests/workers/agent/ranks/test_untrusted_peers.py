@@ -16,12 +16,18 @@ from pathlib import Path
 import psutil
 import pytest
 
-from keepstep.common.network.untrusted_peers import MAX_NOTES, report, report_strangers_at, stranger, trust
+from keepstep.common.network.untrusted_peers import (
+    MAX_NOTES,
+    describe_untrusted_peer,
+    report_untrusted_peer,
+    report_untrusted_peers_at,
+    set_trusted_peers,
+)
 from keepstep.launcher.store_gate import STORE_HOST
-from keepstep.protocol.notes import notes
+from keepstep.protocol.notes import read_notes
 from keepstep.protocol.report import Source
 from keepstep.system import tcp_sockets
-from keepstep.system.tcp_sockets import end_of, was_reset
+from keepstep.system.tcp_sockets import to_endpoint, was_reset
 from tests.users import NOBODY, needs_root
 from tests.workers.local_ranks import Ranked, ranked
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
@@ -49,7 +55,7 @@ def connected(host: str, port: int, *before: str) -> Iterator[None]:
 
 
 def who(shm: Path, line: socket.socket) -> str | None:
-    return stranger(shm, end_of(line.getsockname()), end_of(line.getpeername()))
+    return describe_untrusted_peer(shm, to_endpoint(line.getsockname()), to_endpoint(line.getpeername()))
 
 
 @pytest.mark.parametrize("sock_diag", [True, False], ids=["netlink", "tables in /proc"])
@@ -90,16 +96,16 @@ def other_machine() -> Iterator[tuple[str, str, tuple[str, ...]]]:
 def test_only_the_machines_of_the_job_may_connect(tmp_path: Path, other_machine: tuple[str, str, tuple[str, ...]]) -> None:
     ours, theirs, there = other_machine
     with socket.create_server((ours, 0)) as listener, connected(ours, listener.getsockname()[1], *there), listener.accept()[0] as line:
-        trust(tmp_path, [f"{theirs}0", "10.9.9.9"], "no network,192.168.0.0/16")
+        set_trusted_peers(tmp_path, [f"{theirs}0", "10.9.9.9"], "no network,192.168.0.0/16")
         assert who(tmp_path, line) == f"the address {theirs}, which is not a node of the job,"
-        trust(tmp_path, ["10.9.9.9", theirs], "")
+        set_trusted_peers(tmp_path, ["10.9.9.9", theirs], "")
         assert who(tmp_path, line) is None
-        trust(tmp_path, [], "192.168.0.0/16, 10.213.0.0/16")
+        set_trusted_peers(tmp_path, [], "192.168.0.0/16, 10.213.0.0/16")
         assert who(tmp_path, line) is None
 
 
 def test_a_trusted_network_admits_no_local_socket_that_hides_behind_a_device(tmp_path: Path) -> None:
-    trust(tmp_path, [], "127.0.0.0/8")
+    set_trusted_peers(tmp_path, [], "127.0.0.0/8")
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as hidden:
         hidden.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
         os.fchown(hidden.fileno(), NOBODY, NOBODY)
@@ -114,7 +120,10 @@ def test_a_reset_connection_is_distinguished_from_ours_on_the_same_port(tmp_path
             source = theirs.getsockname()
             theirs.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         with socket.create_connection(listener.getsockname(), source_address=source), listener.accept()[0] as dead:
-            assert (stranger(tmp_path, end_of(listener.getsockname()), end_of(source)), was_reset(dead)) == (None, True)
+            assert (describe_untrusted_peer(tmp_path, to_endpoint(listener.getsockname()), to_endpoint(source)), was_reset(dead)) == (
+                None,
+                True,
+            )
             with listener.accept()[0] as ours:
                 assert not was_reset(ours)
 
@@ -123,11 +132,11 @@ def test_a_stranger_at_a_port_without_a_gate_is_reported(tmp_path: Path) -> None
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         with socket.create_connection(("127.0.0.1", port)), listener.accept()[0]:
-            report_strangers_at(tmp_path, {port: 3})
-            assert notes(tmp_path, ()) == {}
+            report_untrusted_peers_at(tmp_path, {port: 3})
+            assert read_notes(tmp_path, ()) == {}
         with connected("127.0.0.1", port), listener.accept()[0]:
-            report_strangers_at(tmp_path, {port: 3})
-    ((rank, reason, text),) = notes(tmp_path, ()).values()
+            report_untrusted_peers_at(tmp_path, {port: 3})
+    ((rank, reason, text),) = read_notes(tmp_path, ()).values()
     assert (rank, reason, text.startswith(f"user {NOBODY} of this machine connected")) == (3, "StrangerConnected", True)
 
 
@@ -139,8 +148,8 @@ def test_every_address_of_this_machine_is_its_own() -> None:
 
 def test_strangers_cannot_flood_the_events(tmp_path: Path) -> None:
     for number in range(100):
-        report(tmp_path, 0, f"the address 10.0.0.{number}", "a port", "refused")
-    assert len(notes(tmp_path, ())) == MAX_NOTES
+        report_untrusted_peer(tmp_path, 0, f"the address 10.0.0.{number}", "a port", "refused")
+    assert len(read_notes(tmp_path, ())) == MAX_NOTES
 
 
 # It never imports KeepStep. Rank 1 is late, which leaves its place open.
@@ -226,7 +235,7 @@ def test_another_user_at_the_port_of_gloo_is_cut_off_before_the_script_gets_its_
             with connected("127.0.0.1", port):
                 (one.work / "go").touch()
                 await one.until(lambda: all("weights 42.0" in log(one, rank) for rank in (0, 1)))
-                theirs = [each for each in tcp_sockets.tcp_sockets() if each.user == NOBODY and each.remote[1] == port]
+                theirs = [each for each in tcp_sockets.iter_tcp_sockets() if each.user == NOBODY and each.remote[1] == port]
                 assert [each.state == tcp_sockets.ESTABLISHED for each in theirs] in ([False], [])
             cut = "connected to the port of a process group. KeepStep cut the connection before the rank sent any state"
             assert strangers(one) == [f"user {NOBODY} of this machine {cut}"]

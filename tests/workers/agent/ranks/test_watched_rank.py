@@ -15,7 +15,7 @@ from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
 from tests.workers.make import GENERATION, order, silent
 from workers.agent.ranks import watched_rank
-from workers.agent.ranks.rank_reports import Window, urgent
+from workers.agent.ranks.rank_reports import StepTimeWindow, urgent_fields
 from workers.agent.ranks.watched_rank import WatchedRank
 
 
@@ -33,7 +33,7 @@ def train(page: StatusPage, step: int) -> None:
 
 
 def watch(shm: Path, await_step: int = 1) -> WatchedRank:
-    rank = WatchedRank(silent(0, pid=None), order(await_step=await_step), Window(), shm, [])
+    rank = WatchedRank(silent(0, pid=None), order(await_step=await_step), StepTimeWindow(), shm, [])
     for _ in range(3):
         rank.follow()
     return rank
@@ -55,7 +55,7 @@ def test_a_routine_step_is_a_sign_of_life_once(tmp_path: Path, page: StatusPage,
     assert rank.report.step == 1
     assert rank.signs.batches == (0 if is_counted else 2)
     assert (shown_at := rank.signs.shown_at) > 0.0
-    rank.read_board()
+    rank.read_status_page()
     assert (rank.report.step, rank.signs.shown_at) == (2, shown_at)  # or a hang would be noticed later
 
 
@@ -75,10 +75,10 @@ def test_the_next_look_finds_what_is_urgent(tmp_path: Path, page: StatusPage, ch
     page.attach()
     train(page, 1)
     rank = watch(tmp_path)
-    before = urgent(rank.report)
+    before = urgent_fields(rank.report)
     URGENT[change](page, NodeFiles(tmp_path))
     rank.follow()
-    assert urgent(rank.report) != before
+    assert urgent_fields(rank.report) != before
 
 
 def test_the_first_new_step_is_not_routine(tmp_path: Path, page: StatusPage) -> None:

@@ -11,11 +11,11 @@ import pytest
 
 from keepstep.protocol.report import Source
 from tests.workers.local_agents import led_spec
-from workers.agent.state.inheritance import Inheritance
-from workers.contract.agent_messages import Lineage
+from workers.agent.state.inheritance import SnapshotInheritance
+from workers.contract.agent_messages import SnapshotLineage
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
-from workers.system.processes import SHM, sweep
+from workers.system.processes import SHM, clean_up_group
 
 # A rank finishes no step unless its whole state is right, and waits at the step in the file "until".
 SCRIPT = """
@@ -49,7 +49,7 @@ async def train_and_get_lost(spec: GroupSpec, patch: pytest.MonkeyPatch, step: i
         lost = group.coordinator.group
         agents = [group.actors.pop(index).agent for index in spec.lineup]
         await asyncio.gather(*(agent.parts.close(keep_snapshots=True) for agent in agents))
-    assert sweep(spec.key, keep_snapshots=True) == []
+    assert clean_up_group(spec.key, keep_snapshots=True) == []
     assert lost.restore is not None
     assert lost.history.incidents == lost.stored.checkpoints == ()
     return lost.restore.source, lost.restore.reached_step
@@ -70,7 +70,7 @@ def test_a_node_stays_away_and_returns_stale(tmp_path: Path, monkeypatch: pytest
         assert run_attempt(2, "cb") == (Source.PEER, 1)
         assert run_attempt(3, "ba") == (Source.PEER, 2)
     finally:
-        sweep(first.job_id)
+        clean_up_group(first.job_id)
     assert not list(SHM.glob(f"{first.job_id}*"))
 
 
@@ -84,7 +84,7 @@ def test_a_machine_with_two_workers_stays_away(tmp_path: Path, monkeypatch: pyte
             spec = replace(first, attempt=number, nodes=nodes, first_generation=number - 1, inherits=(1, 0))
             assert asyncio.run(train_and_get_lost(spec, monkeypatch, step=number)) == (source, number - 1)
     finally:
-        sweep(first.job_id)
+        clean_up_group(first.job_id)
 
 
 def test_only_plain_files_of_this_node_and_an_earlier_attempt_are_taken(tmp_path: Path) -> None:
@@ -92,15 +92,15 @@ def test_only_plain_files_of_this_node_and_an_earlier_attempt_are_taken(tmp_path
     old, of_neighbor, later, own = (tmp_path / f"{spec.job_id}.{name}@us" for name in ("1.0", "1.1", "3.0", "2.0"))
     for generation, (folder, name) in enumerate([(old, "a"), (of_neighbor, "b"), (later, "a")]):
         folder.mkdir()
-        Inheritance(folder, name).begin(1, generation, 0)
+        SnapshotInheritance(folder, name).begin(1, generation, 0)
     for name in ("snap-0-0", "replica-0.json", "group.json", "restore-pending"):
         (old / name).touch()
     os.mkfifo(old / "snap-0-1")
     (old / "copies-3").symlink_to(of_neighbor)
     own.mkdir()
-    heir = Inheritance(own, "a")
+    heir = SnapshotInheritance(own, "a")
     assert heir.take_over(replace(spec, inherits=None)) is None
-    assert heir.take_over(spec) == Lineage((1, 0))
+    assert heir.take_over(spec) == SnapshotLineage((1, 0))
     assert sorted(os.listdir(own)) == ["lineage.json", "replica-0.json", "snap-0-0"]
     heir.drop([0], None)
     assert os.listdir(own) == os.listdir(of_neighbor) == os.listdir(later) == ["lineage.json"]

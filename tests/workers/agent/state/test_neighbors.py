@@ -13,14 +13,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.writing.neighbor import MAX_BYTES, Neighbor
+from keepstep.snapshot.writing.neighbor import MAX_BYTES, NeighborSender
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from workers.network import link_probes
-from workers.replication.copies import copies, keep_own
-from workers.replication.inbox import Inbox
-from workers.replication.peer_server import Port
+from workers.replication.copies import list_copies, store_local_state
+from workers.replication.inbox import SnapshotInbox
+from workers.replication.peer_server import PeerServer
 from workers.system.processes import CLUSTER_MARK
 
 PLACE = RankPosition(rank=1, world_size=2, local_rank=0, local_world_size=1, generation=3)
@@ -32,8 +32,8 @@ def write(writer: SnapshotWriter, step: int, size: int = 100) -> None:
 
 def test_the_newest_small_states_arrive_and_strangers_are_ignored(tmp_path: Path) -> None:
     async def receive() -> None:
-        inbox = Inbox()
-        port = Port("127.0.0.1", inbox.receive)
+        inbox = SnapshotInbox()
+        port = PeerServer("127.0.0.1", inbox.receive)
         serving = asyncio.create_task(port.serve())
         stranger = SnapshotWriter(tmp_path, replace(PLACE, rank=0), 0, replace(port.address, token="wrong"))
         stale = SnapshotWriter(tmp_path, replace(PLACE, rank=2, generation=2), 0, port.address)
@@ -44,17 +44,17 @@ def test_the_newest_small_states_arrive_and_strangers_are_ignored(tmp_path: Path
         while 5 not in [header.step for header, _ in inbox._received[1]]:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         for header, data in inbox.take(3):
-            keep_own(tmp_path, header, data if header.step != 3 else data[:-1] + b"!")
+            store_local_state(tmp_path, header, data if header.step != 3 else data[:-1] + b"!")
         serving.cancel()
 
     asyncio.run(asyncio.wait_for(receive(), 60))
-    assert [(copy.rank, copy.step, copy.whole) for copy in copies(tmp_path)] == [(1, 2, False), (1, 5, False)]
+    assert [(copy.rank, copy.step, copy.whole) for copy in list_copies(tmp_path)] == [(1, 2, False), (1, 5, False)]
 
 
 def test_an_eavesdropper_learns_no_token_and_cannot_replay_a_rank(tmp_path: Path) -> None:
     sent, answered = bytearray(), bytearray()
-    inbox = Inbox()
-    port = Port("127.0.0.1", inbox.receive)
+    inbox = SnapshotInbox()
+    port = PeerServer("127.0.0.1", inbox.receive)
 
     async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, record: bytearray) -> None:
         with contextlib.closing(writer):
@@ -91,7 +91,7 @@ def test_an_eavesdropper_learns_no_token_and_cannot_replay_a_rank(tmp_path: Path
 def test_a_rank_reaches_the_port_of_release_0_2() -> None:
     token = "a" * 32
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        neighbor = Neighbor(InboxAddress(*listener.getsockname(), token))
+        neighbor = NeighborSender(PeerAddress(*listener.getsockname(), token))
         neighbor.send(b"state")
         with listener.accept()[0] as connection, connection.makefile("rb") as stream:
             assert stream.read(32) == token.encode()
@@ -106,7 +106,7 @@ def test_a_rank_of_release_0_2_gets_in_only_with_the_token(knows_token: bool) ->
         received.append(await reader.readexactly(5))
 
     async def call() -> None:
-        port = Port("127.0.0.1", receive)
+        port = PeerServer("127.0.0.1", receive)
         serving = asyncio.create_task(port.serve())
         token = port.address.token if knows_token else port.address.token[:-1] + "x"
         reader, writer = await asyncio.open_connection(port.address.host, port.address.port)
@@ -121,8 +121,8 @@ def test_a_rank_of_release_0_2_gets_in_only_with_the_token(knows_token: bool) ->
 
 def test_training_does_not_wait_for_a_neighbor_that_stalls_after_the_handshake(tmp_path: Path) -> None:
     async def stall() -> None:
-        inbox = Inbox()
-        port = Port("127.0.0.1", inbox.receive)
+        inbox = SnapshotInbox()
+        port = PeerServer("127.0.0.1", inbox.receive)
         serving = asyncio.create_task(port.serve())
         writer = SnapshotWriter(tmp_path, PLACE, 0, port.address)
         write(writer, 1)
@@ -139,7 +139,7 @@ def test_training_does_not_wait_for_a_neighbor_that_stalls_after_the_handshake(t
 @pytest.mark.parametrize("neighbor", ["never reads", "is gone"])
 def test_training_does_not_wait_for_a_neighbor(tmp_path: Path, neighbor: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        writer = SnapshotWriter(tmp_path, PLACE, 0, InboxAddress(*listener.getsockname(), "token"))
+        writer = SnapshotWriter(tmp_path, PLACE, 0, PeerAddress(*listener.getsockname(), "token"))
         if neighbor == "is gone":
             listener.close()
         for step in range(1, 41):
@@ -157,10 +157,10 @@ def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch
         time.sleep(0.02)  # for the kernel's handshake
         return [link.silent_s for link in watched.broken()]
 
-    watched = link_probes.Links("auto")
+    watched = link_probes.LinkMonitor("auto")
     with socket.create_server(("127.0.0.1", 0)) as stalled:  # accepts nothing
         address = stalled.getsockname()
-        watched.connect([InboxAddress(*address, "token")])
+        watched.connect([PeerAddress(*address, "token")])
         assert [broken_after(100) for _ in range(3)] == [[], [], []]
     assert [broken_after(0), broken_after(10), broken_after(0, restart_is_cheap=True), broken_after(1)] == [[], [], [10], [11]]
     with socket.create_server(address):
@@ -173,8 +173,8 @@ def test_no_link_of_the_built_in_cluster_breaks(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(link_probes, "seconds_since_boot", itertools.count(step=1000).__next__)
     with socket.socket() as refuses:
         refuses.bind(("127.0.0.1", 0))
-        for watched in (link_probes.Links("auto"), link_probes.Links(1.0)):
-            watched.connect([InboxAddress(*refuses.getsockname(), "token")])
+        for watched in (link_probes.LinkMonitor("auto"), link_probes.LinkMonitor(1.0)):
+            watched.connect([PeerAddress(*refuses.getsockname(), "token")])
             for restart_is_cheap in (False, False, True):
                 watched.probe(restart_is_cheap)
                 assert watched.broken() == ()

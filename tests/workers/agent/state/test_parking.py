@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.ray.cluster.node_drain import park_snapshots, putting_back
+from orchestrator.adapters.ray.cluster.node_drain import park_snapshots, unpark_snapshots
 from tests.users import needs_root
-from workers.agent.state.inheritance import Inheritance
+from workers.agent.state.inheritance import SnapshotInheritance
 from workers.agent.state.parking import SnapshotParking
 from workers.system.processes import AGENT_MARK, CLUSTER_MARK, MARK
-from workers.system.unix_users import of_user
+from workers.system.unix_users import folder_of_user
 
 KEY, USER = "job-abcdefghijkl.1", 61234
 
@@ -29,10 +29,10 @@ def shm() -> Iterator[Path]:
 
 
 def keep(shm: Path, uid: int) -> Path:
-    folder = (shm if uid == os.geteuid() else of_user(shm, uid)) / f"{KEY}.0@owner"
+    folder = (shm if uid == os.geteuid() else folder_of_user(shm, uid)) / f"{KEY}.0@owner"
     (folder / "copies-7").mkdir(parents=True)
     (folder / "copies-7" / "state").write_text("weights")
-    Inheritance(folder, "n0").begin(1, 0, 0)
+    SnapshotInheritance(folder, "n0").begin(1, 0, 0)
     for path in (folder.parent, *folder.parent.rglob("*")):
         os.chown(path, uid, -1)
     return folder
@@ -47,10 +47,10 @@ def test_snapshots_return_without_links_and_pipes(shm: Path, tmp_path: Path, uid
     assert parking.find_unsaved({KEY}) == SnapshotParking("n1", shm, tmp_path).find_unsaved(()) == []
     parking.park(*parking.find_unsaved(()), lambda: None)
     shutil.rmtree(folder.parent)
-    with pytest.raises(ConnectionError), putting_back(parking, pytest.fail):
+    with pytest.raises(ConnectionError), unpark_snapshots(parking, pytest.fail):
         raise ConnectionError("the node does not start")
     shutil.rmtree(folder.parent)  # a second reboot
-    with putting_back(parking, pytest.fail):
+    with unpark_snapshots(parking, pytest.fail):
         assert folder.exists()
     assert {path.name: path.stat().st_uid for path in folder.rglob("*")} == dict.fromkeys(("copies-7", "state", "lineage.json"), uid)
     assert ((folder / "copies-7" / "state").read_text(), parking.list_parked()) == ("weights", [])
@@ -115,5 +115,5 @@ def test_only_a_living_node_prevents_the_copy(shm: Path, tmp_path: Path, monkeyp
 @pytest.mark.parametrize(("old", "new", "same"), [("local-1", "gpu7", True), ("gpu7", "local-1", True), ("local-2", "gpu7", False)])
 def test_the_first_machine_knows_its_old_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str, new: str, same: bool) -> None:
     monkeypatch.setenv(CLUSTER_MARK, "a cluster")
-    Inheritance(tmp_path, old).begin(1, 0, 0)
-    assert bool(Inheritance(tmp_path, new).lineage) == same
+    SnapshotInheritance(tmp_path, old).begin(1, 0, 0)
+    assert bool(SnapshotInheritance(tmp_path, new).lineage) == same

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.report import RankPhase, Source
-from keepstep.snapshot.formats.slots import headers, holdings
+from keepstep.snapshot.formats.slots import iter_headers, list_snapshots
 from tests.keepstep.peer_nodes import flip
 from tests.workers.local_agents import led, led_spec
 from workers.agent.actor import Agent
 from workers.agent.state import snapshot_survey
-from workers.contract.agent_messages import Fetch, RestoreOrder
+from workers.contract.agent_messages import FetchPlan, RestoreOrder
 from workers.contract.orders import FetchParts
 from workers.policy.model.actions import AllowRestore
 
@@ -41,7 +41,7 @@ def _all_snapshots_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def steps(agent: Agent) -> list[int]:
-    return sorted(held.step for held in holdings(agent.context.shm, [0], verify=False))
+    return sorted(held.step for held in list_snapshots(agent.context.shm, [0], verify=False))
 
 
 def test_ranks_wait_and_all_snapshots_stay_until_every_node_has_the_state(tmp_path: Path) -> None:
@@ -52,7 +52,7 @@ def test_ranks_wait_and_all_snapshots_stay_until_every_node_has_the_state(tmp_pa
             await group.until(lambda: steps(agent) == [2, 3], look=False)
             await group.launch(RestoreOrder(Source.MEMORY, 2, pending=True))
             assert [held.verified for held in agent.status().holdings] == [False, False]
-            await group.call(FetchParts(1, (Fetch(0, (), ()),)))
+            await group.call(FetchParts(1, (FetchPlan(0, (), ()),)))
             await group.until(lambda: agent.status().fetch.done and agent.status().ranks[0].phase is RankPhase.RESTORE, look=False)
             await group.call(AllowRestore(0))  # a late order
             await asyncio.sleep(0.2)
@@ -71,7 +71,7 @@ def test_a_damaged_step_costs_more_launches_but_no_budget(tmp_path: Path, monkey
         async with coordinated(led_spec(tmp_path), monkeypatch, SCRIPT) as group:
             await group.until(lambda: group.coordinator.group.progress.best_step == 3 and steps(group.actors[0].agent) == [2, 3])
             agent = group.actors[0].agent
-            ((path, header),) = [(path, header) for *_, path, header in headers(agent.context.shm, [0]) if header.step == 3]
+            ((path, header),) = [(path, header) for *_, path, header in iter_headers(agent.context.shm, [0]) if header.step == 3]
             flip(path, header.own_sections()[0].stop - 100)
             os.kill(agent.ranks.pids()[0], signal.SIGKILL)
             await group.until(lambda: [i.recovered_at for i in group.coordinator.group.history.incidents if i.recovered_at])

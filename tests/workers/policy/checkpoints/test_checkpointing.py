@@ -30,37 +30,37 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import RestoreOrder, RestoreTestResult
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Outcome
-from workers.policy.checkpoints.checkpointing import RECENT_RECORDS, take_results
-from workers.policy.checkpoints.schedule import RETRY_MAX_S, RETRY_S, pause, step_to_ask
+from workers.policy.checkpoints.checkpointing import RECENT_RECORDS, apply_task_results
+from workers.policy.checkpoints.schedule import RETRY_MAX_S, RETRY_S, checkpoint_backoff_s, choose_checkpoint_step
 from workers.policy.model.checkpoint_actions import (
-    BytesRead,
+    CheckpointSaved,
+    CheckpointsPruned,
     CheckpointState,
-    Failed,
-    Prune,
-    Pruned,
-    ReadBack,
+    CheckpointVerified,
+    PruneCheckpoints,
     RequestCheckpoint,
     RestoreTried,
-    Result,
     SaveCheckpoint,
-    Saved,
+    TaskFailed,
+    TaskResult,
     TryRestore,
-    Unpin,
+    UnpinSnapshots,
+    VerifyCheckpoint,
 )
-from workers.policy.model.group import Group, Stage
-from workers.policy.model.observation import Observation
+from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.observation import GroupObservation
 from workers.policy.restart import decide_group
 
 AT_40 = committed(40)
 SAVE = SaveCheckpoint(GENERATION, 40)
-TRY, READ, DRILL = TryRestore(AT_40.url, 40), ReadBack(AT_40.url), ReadBack(AT_40.url, drilled=True)
-UNPIN = Unpin((40,))
+TRY, READ, DRILL = TryRestore(AT_40.url, 40), VerifyCheckpoint(AT_40.url), VerifyCheckpoint(AT_40.url, drilled=True)
+UNPIN = UnpinSnapshots((40,))
 TESTED = CheckpointState(restores=True, tried=AT_40.url)
 KEPT = replace(TESTED, read_back=AT_40.url)
 ONLY_FILES = "This tests the files, not whether your script saves all that it needs"
 
 
-def pins(*steps: int | None, **changes: Any) -> Observation:
+def pins(*steps: int | None, **changes: Any) -> GroupObservation:
     """Both ranks train; the step that each has pinned."""
     return look(*(status(n, rank(n), pinned={} if s is None else {n: s}) for n, s in enumerate(steps)), **changes)
 
@@ -90,12 +90,12 @@ def trains(*records: CheckpointRecord, state: CheckpointState = KEPT, **changes:
         pytest.param(trains(replace(AT_40, generation=2)), pins(40, 40), (UNPIN,), id="an earlier generation saved it"),
         pytest.param(trains(AT_40), pins(None, None), (), id="done"),
         pytest.param(trains(), pins(40, 42), (UNPIN,), id="a pin is left over"),
-        pytest.param(group(Stage.TRAINING), ranks_seen(rank(0, step=None), rank(1)), (), id="no step yet"),
+        pytest.param(group(CoordinatorState.TRAINING), ranks_seen(rank(0, step=None), rank(1)), (), id="no step yet"),
     ],
 )
-def test_next_actions_while_ranks_train(before: Group, seen: Observation, actions: Any) -> None:
+def test_next_actions_while_ranks_train(before: Group, seen: GroupObservation, actions: Any) -> None:
     decision = decide_group(before, seen, NOW)
-    assert (decision.actions, decision.group.stage) == (actions, Stage.TRAINING)
+    assert (decision.actions, decision.group.stage) == (actions, CoordinatorState.TRAINING)
 
 
 def test_a_skipped_step_is_reported_once() -> None:
@@ -110,10 +110,10 @@ def test_if_only_some_ranks_drop_a_pinned_snapshot_all_are_asked_for_a_later_ste
     for step, pinned, actions in [
         (41, (40, 41), (UNPIN,)),
         (42, (None, 41), ()),
-        (43, (None, 41), (Unpin((41,)),)),
+        (43, (None, 41), (UnpinSnapshots((41,)),)),
         (43, (None, None), (RequestCheckpoint(45),)),
         (44, (None, None), ()),
-        (47, (45, None), (Unpin((45,)),)),
+        (47, (45, None), (UnpinSnapshots((45,)),)),
         (48, (None, None), ()),
     ]:
         seen = look(*(status(n, rank(n, step=step), pinned={} if pin is None else {n: pin}) for n, pin in enumerate(pinned)))
@@ -140,13 +140,13 @@ def test_by_time_the_ranks_are_asked_once() -> None:
 def test_steps_that_are_done_again_are_saved_too() -> None:
     """A job that loses nodes more often than it can redo the steps in between would never advance."""
     given = spec(nodes=1, every_seconds=5.0)
-    before = group(Stage.TRAINING, given=given, best_step=90)
+    before = group(CoordinatorState.TRAINING, given=given, best_step=90)
     now = 1_000.0
     again = (rank(0, step=30, step_seconds=0.1, first_step_at=now - 6, new_step_at=None),)
     assert before.started_at is None
-    assert step_to_ask(before, again, (-1, 0), now) == 40
-    assert step_to_ask(before, again, (GENERATION, 40), now) is None
-    assert step_to_ask(before, again, (-1, 0), now - 2) is None
+    assert choose_checkpoint_step(before, again, (-1, 0), now) == 40
+    assert choose_checkpoint_step(before, again, (GENERATION, 40), now) is None
+    assert choose_checkpoint_step(before, again, (-1, 0), now - 2) is None
 
 
 def trial(**changes: Any) -> RestoreTried:
@@ -155,16 +155,23 @@ def trial(**changes: Any) -> RestoreTried:
 
 LISTED = tuple(found(step) for step in (40, 30, 20, 10))
 EIGHT = (*LISTED, *map(found, (9, 8, 7, 6)))
-OLD = Prune((found(7).url,))
+OLD = PruneCheckpoints((found(7).url,))
 
 
 @pytest.mark.parametrize(
     ("result", "actions", "expected"),
     [
-        pytest.param(Saved(AT_40), (), ["CheckpointCommitted: step 40: 0.0 MiB in 0.10 s"], id="committed"),
-        pytest.param(Saved(replace(AT_40, generation=2), late=True), (Prune((AT_40.url,)),), [], id="late, its generation has failed"),
-        pytest.param(Saved(AT_40, late=True), (), ["CheckpointCommitted: step 40: 0.0 MiB in 0.10 s"], id="late, it still trains"),
-        pytest.param(Failed(SAVE, "full"), (), ["CheckpointFailed: step 40: full"], id="failed"),
+        pytest.param(CheckpointSaved(AT_40), (), ["CheckpointCommitted: step 40: 0.0 MiB in 0.10 s"], id="committed"),
+        pytest.param(
+            CheckpointSaved(replace(AT_40, generation=2), late=True),
+            (PruneCheckpoints((AT_40.url,)),),
+            [],
+            id="late, its generation has failed",
+        ),
+        pytest.param(
+            CheckpointSaved(AT_40, late=True), (), ["CheckpointCommitted: step 40: 0.0 MiB in 0.10 s"], id="late, it still trains"
+        ),
+        pytest.param(TaskFailed(SAVE, "full"), (), ["CheckpointFailed: step 40: full"], id="failed"),
         pytest.param(
             trial(compared=True),
             (),
@@ -185,54 +192,56 @@ OLD = Prune((found(7).url,))
         ),
         pytest.param(RestoreTried(TRY, (None, None)), (), [], id="the ranks were restarted meanwhile"),
         pytest.param(
-            Failed(TRY, "no answer"),
+            TaskFailed(TRY, "no answer"),
             (),
             ["CheckpointUnverified: step 40: the restore test did not finish: no answer"],
             id="restore test failed",
         ),
-        pytest.param(BytesRead(READ, None, 0.1, EIGHT), (OLD,), [], id="it holds: an older one may go"),
-        pytest.param(BytesRead(READ, None, 0.1, LISTED[:3]), (), [], id="as many as are kept"),
+        pytest.param(CheckpointVerified(READ, None, 0.1, EIGHT), (OLD,), [], id="it holds: an older one may go"),
+        pytest.param(CheckpointVerified(READ, None, 0.1, LISTED[:3]), (), [], id="as many as are kept"),
         pytest.param(
-            BytesRead(READ, "flipped", 0.1),
+            CheckpointVerified(READ, "flipped", 0.1),
             (),
             [f"StateUnusable: {AT_40.url} is damaged: flipped (found in 0.100 s)"],
             id="it does not hold: none goes",
         ),
-        pytest.param(Failed(READ, "away"), (), ["RetentionFailed: old checkpoints were not removed: away"], id="storage does not answer"),
         pytest.param(
-            BytesRead(DRILL, "flipped", 0.1),
+            TaskFailed(READ, "away"), (), ["RetentionFailed: old checkpoints were not removed: away"], id="storage does not answer"
+        ),
+        pytest.param(
+            CheckpointVerified(DRILL, "flipped", 0.1),
             (),
             [f"StateUnusable: {AT_40.url} is damaged, caused by a drill: flipped (found in 0.100 s)"],
             id="a drill is found",
         ),
         pytest.param(
-            BytesRead(DRILL, None, 0.1),
+            CheckpointVerified(DRILL, None, 0.1),
             (),
             [f"CheckpointUnverified: a drill damaged {AT_40.url}, but reading it back found no error"],
             id="it is not",
         ),
         pytest.param(
-            Failed(DRILL, "away"),
+            TaskFailed(DRILL, "away"),
             (),
             [f"CheckpointUnverified: a drill damaged {AT_40.url}, but reading it back failed: away"],
             id="a drill is not checked",
         ),
         pytest.param(
-            Pruned((found(10).url,), ("x is in use",)),
+            CheckpointsPruned((found(10).url,), ("x is in use",)),
             (),
             ["RetentionFailed: x is in use. KeepStep tries again after each checkpoint"],
             id="one cannot be removed",
         ),
     ],
 )
-def test_results(result: Result, actions: Any, expected: list[str]) -> None:
+def test_results(result: TaskResult, actions: Any, expected: list[str]) -> None:
     decision = decide_group(trains(), pins(None, None, results=(result,)), NOW)
     assert tuple(a for a in decision.actions if a != READ) == actions
     assert [f"{e.reason}: {e.message}" for e in decision.group.log.events] == expected
 
 
 def test_what_results_leave_in_the_group() -> None:
-    results = (Saved(AT_40), Saved(AT_40), trial(problem="x", damaged=True), Pruned(("old",), ()))
+    results = (CheckpointSaved(AT_40), CheckpointSaved(AT_40), trial(problem="x", damaged=True), CheckpointsPruned(("old",), ()))
     after = decide_group(trains(), pins(None, None, results=results), NOW).group
     assert (after.stored.checkpoints, after.stored.pruned) == ((AT_40,), ("old",))
     assert after.stored.checks == (CheckpointCheck(AT_40.url, NOW, "x"),)
@@ -243,14 +252,14 @@ def test_storage_that_fails_is_left_alone_for_longer_each_time() -> None:
     """An event each time would push all others out of the list."""
     before, pauses = trains(), []
     for _ in range(3):
-        before = decide_group(before, pins(None, None, results=(Failed(SAVE, "full"),)), NOW).group
+        before = decide_group(before, pins(None, None, results=(TaskFailed(SAVE, "full"),)), NOW).group
         pauses.append(before.checkpointing.retry_at - NOW)
     assert pauses == [RETRY_S, 2 * RETRY_S, 4 * RETRY_S]
-    after = decide_group(before, pins(None, None, results=(Saved(AT_40),)), NOW).group
+    after = decide_group(before, pins(None, None, results=(CheckpointSaved(AT_40),)), NOW).group
     assert (after.checkpointing.failures, after.checkpointing.retry_at) == (0, 0.0)
-    ended_first = decide_group(trains(), pins(None, None, results=(Failed(SAVE, "given up", unwanted=True),)), NOW).group
+    ended_first = decide_group(trains(), pins(None, None, results=(TaskFailed(SAVE, "given up", unwanted=True),)), NOW).group
     assert ended_first.checkpointing.retry_at == 0.0
-    assert pause(2000) == RETRY_MAX_S
+    assert checkpoint_backoff_s(2000) == RETRY_MAX_S
 
 
 @pytest.mark.parametrize(
@@ -270,8 +279,8 @@ def test_storage_that_fails_is_left_alone_for_longer_each_time() -> None:
 def test_pruning_after_the_newest_checkpoint_is_verified(listed: Any, facts: dict[str, Any], gone: tuple[int, ...]) -> None:
     before = trains(AT_40, **facts)
     before = replace(before, checkpointing=replace(before.checkpointing, full_at=(NOW, NOW)))  # no room for older ones
-    actions = decide_group(before, pins(None, None, results=(BytesRead(READ, None, 0.1, listed),)), NOW).actions
-    assert [a.urls for a in actions if isinstance(a, Prune)] == ([tuple(found(step).url for step in gone)] if gone else [])
+    actions = decide_group(before, pins(None, None, results=(CheckpointVerified(READ, None, 0.1, listed),)), NOW).actions
+    assert [a.urls for a in actions if isinstance(a, PruneCheckpoints)] == ([tuple(found(step).url for step in gone)] if gone else [])
 
 
 LAST = replace(SAVE, last=True)
@@ -282,19 +291,25 @@ LAST = replace(SAVE, last=True)
     [
         pytest.param({}, {"tasks": frozenset({SAVE})}, (), "", id="one that ranks left behind is written"),
         pytest.param({}, {}, (LAST,), "", id="the newest state"),
-        pytest.param({}, {"results": (Saved(AT_40),)}, (READ,), "", id="it is read back"),
+        pytest.param({}, {"results": (CheckpointSaved(AT_40),)}, (READ,), "", id="it is read back"),
         pytest.param({"checkpoints": (AT_40,)}, {"tasks": frozenset({READ})}, (), "", id="that takes a while"),
-        pytest.param({"checkpoints": (AT_40,)}, {"results": (BytesRead(READ, None, 0.1),)}, None, "all 2 ranks exited", id="it holds"),
-        pytest.param({"checkpoints": (AT_40,)}, {"results": (BytesRead(READ, None, 0.1, EIGHT),)}, (OLD,), "", id="older ones go first"),
-        pytest.param({"checkpoints": (AT_40,)}, {"results": (BytesRead(READ, "torn", 0.1),)}, None, "is damaged", id="it does not"),
-        pytest.param({}, {"results": (Failed(SAVE, "full"),)}, (LAST,), "", id="a write before failed: it has its own try"),
-        pytest.param({}, {"results": (Failed(LAST, "full"),)}, None, "could not be written: step 40: full", id="one try"),
-        pytest.param({}, {"results": (Failed(LAST, "died", agent_died=True),)}, (LAST,), "", id="another try with the next agent"),
-        pytest.param({}, {"results": (Failed(LAST, "died", agent_died=True),) * 3}, None, "step 40: died", id="agents keep dying"),
+        pytest.param(
+            {"checkpoints": (AT_40,)}, {"results": (CheckpointVerified(READ, None, 0.1),)}, None, "all 2 ranks exited", id="it holds"
+        ),
+        pytest.param(
+            {"checkpoints": (AT_40,)}, {"results": (CheckpointVerified(READ, None, 0.1, EIGHT),)}, (OLD,), "", id="older ones go first"
+        ),
+        pytest.param(
+            {"checkpoints": (AT_40,)}, {"results": (CheckpointVerified(READ, "torn", 0.1),)}, None, "is damaged", id="it does not"
+        ),
+        pytest.param({}, {"results": (TaskFailed(SAVE, "full"),)}, (LAST,), "", id="a write before failed: it has its own try"),
+        pytest.param({}, {"results": (TaskFailed(LAST, "full"),)}, None, "could not be written: step 40: full", id="one try"),
+        pytest.param({}, {"results": (TaskFailed(LAST, "died", agent_died=True),)}, (LAST,), "", id="another try with the next agent"),
+        pytest.param({}, {"results": (TaskFailed(LAST, "died", agent_died=True),) * 3}, None, "step 40: died", id="agents keep dying"),
     ],
 )
 def test_the_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: Any, expected: str) -> None:
-    decision = decide_group(group(Stage.FINISHING, **facts), look(*LEFT_40, **seen), NOW)
+    decision = decide_group(group(CoordinatorState.FINISHING, **facts), look(*LEFT_40, **seen), NOW)
     assert decision.actions == (STOP if actions is None else actions)
     assert decision.group.result.outcome == (Outcome.SUCCEEDED if actions is None else None)
     assert expected in decision.group.result.message
@@ -302,30 +317,32 @@ def test_the_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: An
 
 def test_after_a_damaged_snapshot_the_step_before_is_saved_and_the_job_says_so() -> None:
     left = [status(n, holdings=(held(n, 39), held(n, 40))) for n in range(2)]
-    damaged, at_39 = Failed(LAST, "flipped", unusable=True), committed(39)
-    first = decide_group(group(Stage.FINISHING), look(*left, results=(damaged,)), NOW)
+    damaged, at_39 = TaskFailed(LAST, "flipped", unusable=True), committed(39)
+    first = decide_group(group(CoordinatorState.FINISHING), look(*left, results=(damaged,)), NOW)
     assert first.actions == (replace(LAST, step=39),)
     assert first.group.log.events[-1].message == "step 40: flipped. KeepStep saves an older step instead, if all ranks have one"
-    end = decide_group(first.group, look(*left, results=(Saved(at_39), BytesRead(ReadBack(at_39.url), None, 0.1))), NOW).group
+    end = decide_group(
+        first.group, look(*left, results=(CheckpointSaved(at_39), CheckpointVerified(VerifyCheckpoint(at_39.url), None, 0.1))), NOW
+    ).group
     assert (end.result.outcome, end.result.unsaved) == (
         Outcome.SUCCEEDED,
         "a snapshot of step 40 was damaged, so the newest checkpoint has step 39",
     )
-    without_older = decide_group(group(Stage.FINISHING), look(*LEFT_40, results=(damaged,)), NOW).group
+    without_older = decide_group(group(CoordinatorState.FINISHING), look(*LEFT_40, results=(damaged,)), NOW).group
     assert without_older.result.unsaved == "a snapshot of step 40 was damaged"
 
 
 def test_a_generation_that_has_failed_starts_no_checkpoint() -> None:
     decision = decide_group(trains(), look(status(0, rank(0), pinned={0: 40}), status(1, ended(1, -9), pinned={1: 40})), NOW)
-    assert decision.group.stage is Stage.STOPPING
+    assert decision.group.stage is CoordinatorState.STOPPING
     assert not any(isinstance(a, SaveCheckpoint) for a in decision.actions)
 
 
 def test_a_long_job_forgets_only_checkpoints_that_are_removed() -> None:
     after = trains(committed(1)).checked(NOW, committed(1).url, "a bit has flipped")
     for step in range(3, 300):
-        results = Saved(committed(step)), Pruned((committed(step - 1).url,), ())
-        after, _ = take_results(after.checked(NOW, committed(step).url, None), pins(results=results), NOW)
+        results = CheckpointSaved(committed(step)), CheckpointsPruned((committed(step - 1).url,), ())
+        after, _ = apply_task_results(after.checked(NOW, committed(step).url, None), pins(results=results), NOW)
     assert [c.step for c in after.stored.checkpoints] == [1, *range(300 - RECENT_RECORDS, 300)]
     assert [check.url for check in after.stored.checks] == [c.url for c in after.stored.checkpoints]
 

@@ -8,19 +8,19 @@ from typing import Any
 import pytest
 
 from tests.workers.make import DIED, END, GENERATION, LATE, LEFT, NOW, STOP, STUCK, committed, group, held, look, recovery, spec, status
-from workers.contract.agent_messages import Copy, HeldParity
+from workers.contract.agent_messages import HeldParity, SnapshotCopy
 from workers.contract.messages import NodePlace, Outcome, SaveProgress
-from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S, GONE, save_last
-from workers.policy.checkpoints.schedule import save_progress
-from workers.policy.model.actions import Regroup
+from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S, GONE, save_final_checkpoint
+from workers.policy.checkpoints.schedule import sum_save_progress
+from workers.policy.model.actions import ChangeActiveNodes
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
-from workers.policy.model.group import Group, Stage
-from workers.policy.model.observation import AgentSeen, Observation
+from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.restart import decide_group
 
 BARE = status(0, holdings=(held(0, 39), held(0, 40)))
 MIRRORS = replace(BARE, parity=(HeldParity(39, 2, ((1,),)),))
-SAVING, WAITED = group(Stage.SAVING), group(Stage.SAVING, LATE)
+SAVING, WAITED = group(CoordinatorState.SAVING), group(CoordinatorState.SAVING, LATE)
 STANDS_IN = (39, {1}, [(1, 0, [1])])
 
 
@@ -36,7 +36,7 @@ def summary(actions: Any) -> Any:
     ("before", "seen", "expected"),
     [
         pytest.param(SAVING, look(MIRRORS, LEFT), STANDS_IN, id="from parity"),
-        pytest.param(SAVING, look(replace(BARE, copies=(Copy(1, 39, False, 2),)), LEFT), STANDS_IN, id="from a neighbor's copy"),
+        pytest.param(SAVING, look(replace(BARE, copies=(SnapshotCopy(1, 39, False, 2),)), LEFT), STANDS_IN, id="from a neighbor's copy"),
         pytest.param(SAVING, look(BARE, LEFT), GONE, id="nothing protects it"),
         pytest.param(SAVING.with_stored(checkpoints=(committed(40),)), look(BARE, LEFT), None, id="it was saved before the loss"),
         pytest.param(SAVING.with_stored(checkpoints=(committed(39),)), look(MIRRORS, LEFT), None, id="done"),
@@ -44,54 +44,65 @@ def summary(actions: Any) -> Any:
         pytest.param(WAITED, look(MIRRORS, DIED), STANDS_IN, id="it does not return"),
         pytest.param(WAITED, look(MIRRORS, STUCK), STANDS_IN, id="its ranks cannot be killed"),
         pytest.param(SAVING, look(MIRRORS, status(1)), (39, set(), [(1, 1, [1])]), id="a node with empty memory writes its own share"),
-        pytest.param(SAVING, look(MIRRORS, status(1, lineup=7)), (Regroup((0, 1)),), id="it must know its place first"),
+        pytest.param(SAVING, look(MIRRORS, status(1, lineup=7)), (ChangeActiveNodes((0, 1)),), id="it must know its place first"),
         pytest.param(SAVING, look(BARE, status(1, holdings=(held(1, 40, shared=False),))), (40, set(), [(1, 1, [1])]), id="damage"),
     ],
 )
-def test_what_is_saved_and_by_whom(before: Group, seen: Observation, expected: Any) -> None:
-    assert summary(save_last(before, seen, NOW)) == expected
+def test_what_is_saved_and_by_whom(before: Group, seen: GroupObservation, expected: Any) -> None:
+    assert summary(save_final_checkpoint(before, seen, NOW)) == expected
 
 
 def test_each_absent_node_has_another_stand_in() -> None:
     survivors = [status(node, holdings=(held(node, 40),), parity=(HeldParity(40, 4, ((node + 2,),)),)) for node in (0, 1)]
     seen = look(*survivors, replace(LEFT, index=2), replace(LEFT, index=3))
-    assert summary(save_last(group(Stage.SAVING, given=spec(4)), seen, NOW)) == (40, {2, 3}, [(2, 0, [2]), (3, 1, [3])])
+    assert summary(save_final_checkpoint(group(CoordinatorState.SAVING, given=spec(4)), seen, NOW)) == (
+        40,
+        {2, 3},
+        [(2, 0, [2]), (3, 1, [3])],
+    )
 
 
 def test_a_job_that_succeeds_says_that_its_checkpoint_lacks_the_last_step() -> None:
-    after = decide_group(group(Stage.FINISHING, checkpoints=(committed(39),)), look(MIRRORS, LEFT), NOW).group
+    after = decide_group(group(CoordinatorState.FINISHING, checkpoints=(committed(39),)), look(MIRRORS, LEFT), NOW).group
     assert (after.result.outcome, after.result.unsaved) == (Outcome.SUCCEEDED, f"{GONE}, so the newest checkpoint has step 39")
     assert after.result.unsaved in after.result.message
 
 
 def test_a_node_that_leaves_cannot_stand_in_for_the_only_one_that_trains() -> None:
-    before = group(Stage.SAVING, given=replace(spec(1), nodes=(NodePlace(1, "n1"),))).with_roster(leaving=(NodePlace(0, "n0"),))
-    seen = look(LEFT, others=(AgentSeen(0, status(0, copies=(Copy(0, 40, True, 1),))),))
-    assert save_last(before, seen, NOW) == GONE
+    before = group(CoordinatorState.SAVING, given=replace(spec(1), nodes=(NodePlace(1, "n1"),))).with_membership(
+        leaving=(NodePlace(0, "n0"),)
+    )
+    seen = look(LEFT, others=(AgentObservation(0, status(0, copies=(SnapshotCopy(0, 40, True, 1),))),))
+    assert save_final_checkpoint(before, seen, NOW) == GONE
 
 
 @pytest.mark.parametrize(("asked_s", "expected"), [(None, ()), (1.0, ()), (FINAL_SAVE_S + 1, "not written within 900 s")])
 def test_only_a_request_to_end_limits_a_write_that_is_running(asked_s: float | None, expected: Any) -> None:
-    before = group(Stage.FINISHING, NOW - 2 * FINAL_SAVE_S, end=asked_s and replace(END, at=NOW - asked_s, grace_s=0.0))
+    before = group(CoordinatorState.FINISHING, NOW - 2 * FINAL_SAVE_S, end=asked_s and replace(END, at=NOW - asked_s, grace_s=0.0))
     seen = look(BARE, status(1, holdings=(held(1, 40),)), tasks=frozenset({SaveCheckpoint(GENERATION, 40, True)}))
-    assert save_last(before, seen, NOW) == expected
+    assert save_final_checkpoint(before, seen, NOW) == expected
 
 
 @pytest.mark.parametrize(
     ("stage", "other", "reason"),
     [
-        pytest.param(Stage.REPLACING, replace(LEFT, ranks_ended_by=NOW), "NodeLost", id="no replacement is free"),
-        pytest.param(Stage.STOPPING, DIED, "NodeLost", id="an agent does not return"),
-        pytest.param(Stage.STOPPING, STUCK, "ProcessesStuck", id="ranks cannot be killed"),
+        pytest.param(CoordinatorState.REPLACING, replace(LEFT, ranks_ended_by=NOW), "NodeLost", id="no replacement is free"),
+        pytest.param(CoordinatorState.STOPPING, DIED, "NodeLost", id="an agent does not return"),
+        pytest.param(CoordinatorState.STOPPING, STUCK, "ProcessesStuck", id="ranks cannot be killed"),
     ],
 )
-def test_a_group_that_gives_up_on_a_node_saves_without_waiting_again(stage: Stage, other: Any, reason: str) -> None:
+def test_a_group_that_gives_up_on_a_node_saves_without_waiting_again(stage: CoordinatorState, other: Any, reason: str) -> None:
     seen, before = look(MIRRORS, other), group(stage, NOW - 901, started_at=NOW - 1000, recovery=recovery())
     lost = decide_group(before, seen, NOW).group
-    assert (lost.stage, lost.result.outcome, lost.result.reason, lost.generation.number) == (Stage.SAVING, Outcome.LOST, reason, GENERATION)
+    assert (lost.stage, lost.result.outcome, lost.result.reason, lost.generation.number) == (
+        CoordinatorState.SAVING,
+        Outcome.LOST,
+        reason,
+        GENERATION,
+    )
     assert summary(decide_group(lost, seen, NOW).actions) == STANDS_IN
 
 
 def test_the_last_report_of_a_lost_node_does_not_hide_the_progress_of_an_older_step() -> None:
     seen = look(status(0, saving=SaveProgress(39, 5, 9)), replace(LEFT, status=status(1, saving=SaveProgress(40, 1, 9))))
-    assert save_progress(seen.agents) == SaveProgress(39, 5, 9)
+    assert sum_save_progress(seen.agents) == SaveProgress(39, 5, 9)

@@ -8,23 +8,23 @@ from dataclasses import replace
 import pytest
 
 from tests.workers.make import GENERATION, NOW, TRAINS, committed, found, idle
-from workers.contract.agent_messages import CheckpointFound
-from workers.policy.checkpoints.checkpointing import take_results
-from workers.policy.checkpoints.retention import FULL_S, count_older, to_prune
-from workers.policy.integrity.rollback import abandon, keep_good
-from workers.policy.model.causes import Cause
-from workers.policy.model.checkpoint_actions import Failed, ReadBack, SaveCheckpoint
+from workers.contract.agent_messages import CatalogEntry
+from workers.policy.checkpoints.checkpointing import apply_task_results
+from workers.policy.checkpoints.retention import FULL_S, count_older, plan_pruning
+from workers.policy.integrity.rollback import abandon_states, keep_good_checkpoint
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.checkpoint_actions import SaveCheckpoint, TaskFailed, VerifyCheckpoint
 from workers.policy.model.group import Group
 
 
 def save(count: int, group: Group = TRAINS, ruined_from: int = 10**9, older: int = 4) -> Iterator[list[int]]:
     """Yield the steps in storage after each checkpoint."""
-    stored: list[CheckpointFound] = []
+    stored: list[CatalogEntry] = []
     for step in range(1, count + 1):
         stored.insert(0, replace(found(step), ruined=step >= ruined_from))
-        gone = to_prune(group, stored[0].url, stored, older=older)
+        gone = plan_pruning(group, stored[0].url, stored, older=older)
         stored = [c for c in stored if c.url not in gone]
-        assert not to_prune(group, stored[0].url, stored, older=older)
+        assert not plan_pruning(group, stored[0].url, stored, older=older)
         yield [c.step for c in stored]
 
 
@@ -44,19 +44,19 @@ def test_ruined_ones_push_out_no_good_one(ruined_from: int, steps: list[int]) ->
 def test_the_ones_before_the_first_and_the_newest_alarms_stay() -> None:
     group = TRAINS
     for step in (5, 10, 15, 20):
-        group = keep_good(group, step)
+        group = keep_good_checkpoint(group, step)
     assert [*save(50, group, older=0)][-1] == [50, 49, 48, 20, 15, 5]
 
 
 @pytest.mark.parametrize(("verified", "gone"), [(40, ()), (20, (found(40).url,))])
 def test_abandoned_ones_go_once_a_good_one_is_verified(verified: int, gone: tuple[str, ...]) -> None:
-    assert to_prune(abandon(TRAINS, Cause.NON_FINITE, 30, 31), found(verified).url, [found(40), found(20)]) == gone
+    assert plan_pruning(abandon_states(TRAINS, FailureCause.NON_FINITE, 30, 31), found(verified).url, [found(40), found(20)]) == gone
 
 
 def test_older_ones_make_room_when_storage_is_full() -> None:
     group = TRAINS.with_stored(checkpoints=(committed(20),))
-    seen = idle(results=(Failed(SaveCheckpoint(GENERATION, 40), "DISK_FULL", is_full=True),))
-    for older, expected in ((1, (ReadBack(found(20).url),)), (0, (ReadBack(found(20).url),)), (0, ())):
-        group, tasks = take_results(group, seen, NOW)
+    seen = idle(results=(TaskFailed(SaveCheckpoint(GENERATION, 40), "DISK_FULL", is_full=True),))
+    for older, expected in ((1, (VerifyCheckpoint(found(20).url),)), (0, (VerifyCheckpoint(found(20).url),)), (0, ())):
+        group, tasks = apply_task_results(group, seen, NOW)
         assert (count_older(group, NOW), tasks) == (older, expected)
     assert count_older(group, NOW + FULL_S) == 4

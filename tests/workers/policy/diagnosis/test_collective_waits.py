@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from tests.workers.make import NOW, rank, spec
-from workers.contract.agent_messages import Collective, ProcessStack, RankStacks
+from workers.contract.agent_messages import CollectiveWait, ProcessStack, RankStacks
 from workers.policy.diagnosis.collective_waits import is_overdue
-from workers.policy.diagnosis.hang_proof import Silence, is_certain, judge_hang
+from workers.policy.diagnosis.hang_proof import GroupSilence, is_hang_proven, judge_hang
 
 SPINS = ProcessStack(1, "R", ("main (train.py:9)",), "main (train.py:9)", works=True)
 IN_TORCH = replace(SPINS, frames=("wait (torch/distributed/fsdp/_runtime_utils.py:5)", *SPINS.frames))
@@ -17,7 +17,7 @@ IN_TORCH = replace(SPINS, frames=("wait (torch/distributed/fsdp/_runtime_utils.p
 
 def gpu(pending: str | None, *states: str, name: str = "all_reduce", own: ProcessStack = SPINS, **entered: int) -> RankStacks:
     """``pending``: the group whose last collective has not ended."""
-    found = None if pending is None else Collective(name, pending, entered[pending], "started" in states, "overdue" in states)
+    found = None if pending is None else CollectiveWait(name, pending, entered[pending], "started" in states, "overdue" in states)
     return RankStacks(0, own, (), "", found, entered)
 
 
@@ -41,8 +41,8 @@ def test_only_collectives_that_cannot_finish_prove_a_hang(case: str) -> None:
     seen, certain, blamed, why = CASES[case]
     stacks = {number: replace(one, rank=number) for number, one in enumerate(seen)}
     ranks = [rank(number, step=40 + number) for number in stacks]  # a CPU may be steps ahead of its GPU
-    assert is_certain(spec(nodes=len(seen), gpus_per_node=1), ranks, stacks) is certain
-    verdict = judge_hang(ranks, stacks, Silence(20, NOW - 20, 600, "timeouts.hang_s"), certain)
+    assert is_hang_proven(spec(nodes=len(seen), gpus_per_node=1), ranks, stacks) is certain
+    verdict = judge_hang(ranks, stacks, GroupSilence(20, NOW - 20, 600, "timeouts.hang_s"), certain)
     assert verdict.rank == blamed
     assert why in verdict.evidence
 

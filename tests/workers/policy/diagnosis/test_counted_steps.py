@@ -8,22 +8,22 @@ from typing import Any
 import pytest
 
 from keepstep.reasons import Reason
-from orchestrator.core.insights.recovery_advice import recovery_advice
+from orchestrator.core.insights.recovery_advice import advise_on_recovery
 from tests.workers.make import NOW, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
-from workers.contract.agent_messages import WaitsFor
+from workers.contract.agent_messages import KernelWait
 from workers.contract.messages import FailureClass, FollowUp, RankReport
 from workers.policy.diagnosis.counted_steps import job_step, remember_counted
 from workers.policy.diagnosis.incidents import new_incident
 from workers.policy.diagnosis.rank_progress import training_since
-from workers.policy.diagnosis.verdict import Verdict
-from workers.policy.model.causes import Cause
-from workers.policy.model.group import Stage
-from workers.policy.recovery.budget import charge
+from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.group import CoordinatorState
+from workers.policy.recovery.budget import charge_failure
 from workers.policy.restart import decide_group
 
-COUNTS = group(Stage.TRAINING, reports_steps=False, best_step=None, counted_step=40, given=spec(hang_s=5.0, every_seconds=1.0))
+COUNTS = group(CoordinatorState.TRAINING, reports_steps=False, best_step=None, counted_step=40, given=spec(hang_s=5.0, every_seconds=1.0))
 RECOVERS = replace(COUNTS, recovery=recovery(NOW - 21, NOW - 21, NOW - 21))
-HANG = Verdict(FailureClass.UNKNOWN, Cause.HANG, 0, "no step", "hang at train.py:9", NOW)
+HANG = FailureVerdict(FailureClass.UNKNOWN, FailureCause.HANG, 0, "no step", "hang at train.py:9", NOW)
 
 
 def counted(**changes: Any) -> list[RankReport]:
@@ -47,24 +47,29 @@ def test_an_incident_has_only_known_figures(loaded: int | None, lost: int | None
     decision = decide_group(RECOVERS, ranks_seen(*counted(loaded_step=loaded)), NOW)
     (incident,) = decision.group.history.incidents
     assert (incident.lost_steps, incident.recovery_seconds, incident.recovered_at) == (lost, seconds, NOW - 1)
-    assert (decision.actions, decision.group.progress.best_step, decision.group.stepping) == ((), None, False)
-    assert "own loading took 10 s of 20 s" in recovery_advice(incident)
-    assert ("Repeating lost steps took 9 s of 20 s" if lost else "are unknown") in recovery_advice(incident)
+    assert (decision.actions, decision.group.progress.best_step, decision.group.is_stepping) == ((), None, False)
+    assert "own loading took 10 s of 20 s" in advise_on_recovery(incident)
+    assert ("Repeating lost steps took 9 s of 20 s" if lost else "are unknown") in advise_on_recovery(incident)
 
 
 @pytest.mark.parametrize(("load_s", "is_named"), [(15, True), (1, False)])
 def test_a_slow_restore_is_not_called_loading(load_s: float, is_named: bool) -> None:
     ranks = [rank(n, loaded_at=NOW - 20 + load_s, restored_at=NOW - 2, new_step_at=NOW - 1) for n in range(2)]
-    (incident,) = decide_group(group(Stage.TRAINING, recovery=RECOVERS.recovery), ranks_seen(*ranks), NOW).group.history.incidents
+    (incident,) = decide_group(
+        group(CoordinatorState.TRAINING, recovery=RECOVERS.recovery), ranks_seen(*ranks), NOW
+    ).group.history.incidents
     assert (incident.phases_ms["load"], incident.phases_ms["restore"]) == (load_s * 1000, (18 - load_s) * 1000)
-    assert bool(recovery_advice(incident)) == is_named
+    assert bool(advise_on_recovery(incident)) == is_named
     waited = replace(incident, phases_ms={"stop": 9000, "first_step": 1000})
-    assert "ready took 9 s of 10 s. A spare" in recovery_advice(replace(waited, action=FollowUp.REPLACE))
-    assert not recovery_advice(replace(waited, action=FollowUp.RESTART))
+    assert "ready took 9 s of 10 s. A spare" in advise_on_recovery(replace(waited, action=FollowUp.REPLACE))
+    assert not advise_on_recovery(replace(waited, action=FollowUp.RESTART))
 
 
-@pytest.mark.parametrize(("waits_for", "stage"), [(None, Stage.TRAINING), (WaitsFor.FILE, Stage.TRAINING), (WaitsFor.LOCK, Stage.STOPPING)])
-def test_only_proof_ends_a_day_of_silence(waits_for: WaitsFor | None, stage: Stage) -> None:
+@pytest.mark.parametrize(
+    ("waits_for", "stage"),
+    [(None, CoordinatorState.TRAINING), (KernelWait.FILE, CoordinatorState.TRAINING), (KernelWait.LOCK, CoordinatorState.STOPPING)],
+)
+def test_only_proof_ends_a_day_of_silence(waits_for: KernelWait | None, stage: CoordinatorState) -> None:
     agents = []
     for report in counted():
         stack = stacks(report.rank, "save (train.py:9)")
@@ -118,6 +123,6 @@ def test_a_new_coordinator_without_reports_names_no_last_step() -> None:
 def test_three_hangs_end_a_job_only_without_progress(loaded: int | None, steps: list[int], reason: Reason | None) -> None:
     hung, reasons = COUNTS, []
     for step in steps:
-        hung, end = charge(remember_counted(hung, counted(loaded_step=loaded, step=step)), NOW, HANG)
+        hung, end = charge_failure(remember_counted(hung, counted(loaded_step=loaded, step=step)), NOW, HANG)
         reasons.append(end and end[0])
     assert reasons == [None, None, reason]

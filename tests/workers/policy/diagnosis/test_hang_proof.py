@@ -10,21 +10,21 @@ import pytest
 from keepstep.protocol.report import RankPhase
 from tests.workers.make import NOW, ended, rank, spec, stacks
 from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
-from workers.contract.agent_messages import Collective, ProcessStack, RankStacks, WaitsFor
+from workers.contract.agent_messages import CollectiveWait, KernelWait, ProcessStack, RankStacks
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis.hang_proof import (
     TEXT_OF_ALL,
     TEXT_OF_RANK,
-    Activity,
-    Silence,
-    activity,
+    GroupSilence,
+    RankActivity,
+    classify_activity,
     describe_pause,
-    is_certain,
+    is_hang_proven,
     judge_hang,
-    kept_stacks,
+    trim_stacks,
 )
 
-SILENT = Silence(12.3, NOW - 12, 10.0, "timeouts.hang_s")
+SILENT = GroupSilence(12.3, NOW - 12, 10.0, "timeouts.hang_s")
 UNKNOWN, INFRASTRUCTURE = FailureClass.UNKNOWN, FailureClass.INFRASTRUCTURE
 BACKWARD = ("_engine_run_backward (torch/autograd/graph.py:979)", "backward (torch/_tensor.py:623)", "main (train.py:18)")
 IN_BACKWARD = ("backward (layers.py:40)", *BACKWARD)
@@ -180,14 +180,14 @@ def test_the_same_place_has_the_same_signature_on_another_rank() -> None:
 
 def test_stacks_are_kept_within_limits_the_blamed_first() -> None:
     long = {n: stacks(n, "x" * 2 * TEXT_OF_RANK) for n in range(50)}
-    kept = kept_stacks(long, first=40)
+    kept = trim_stacks(long, first=40)
     assert 40 in kept
     assert all(len(text) == TEXT_OF_RANK for text in kept.values())
     assert sum(map(len, kept.values())) == TEXT_OF_ALL
 
 
-QUIET_CHILD = replace(IDLE_CHILD, works=False, waits_for=WaitsFor.SOMETHING)
-STUCK_CHILD = replace(BUSY_CHILD, frames=("acquire (logging/__init__.py:927)", *BUSY_CHILD.frames), works=False, waits_for=WaitsFor.LOCK)
+QUIET_CHILD = replace(IDLE_CHILD, works=False, waits_for=KernelWait.SOMETHING)
+STUCK_CHILD = replace(BUSY_CHILD, frames=("acquire (logging/__init__.py:927)", *BUSY_CHILD.frames), works=False, waits_for=KernelWait.LOCK)
 FORWARD = ("forward (train.py:7)", "_call_impl (torch/nn/modules/module.py:1773)", "forward (torch/nn/parallel/distributed.py:1661)")
 CHECKPOINT = ("_write_files (torch/distributed/checkpoint/filesystem.py:400)", "main (train.py:19)")
 
@@ -195,68 +195,74 @@ CHECKPOINT = ("_write_files (torch/distributed/checkpoint/filesystem.py:400)", "
 @pytest.mark.parametrize(
     ("seen", "found"),
     [
-        pytest.param(still(0, REDUCE), Activity.IN_COLLECTIVE, id="waits for others"),
-        pytest.param(still(0, REDUCE, works=True), Activity.BUSY, id="data moves in the collective"),
-        pytest.param(still(0, REDUCE, works=None), Activity.BUSY, id="unknown whether it works"),
-        pytest.param(still(0, FORWARD, WaitsFor.SOMETHING), Activity.BUSY, id="user code that DDP calls"),
-        pytest.param(still(0, CHECKPOINT, WaitsFor.SOMETHING), Activity.BUSY, id="torch.distributed writes a checkpoint"),
-        pytest.param(still(0, ON_A_LOCK), Activity.STUCK, id="a Python lock"),
-        pytest.param(still(0, ON_A_LOCK[1:]), Activity.STUCK, id="a lock that the user's line takes"),
-        pytest.param(still(0, ON_A_LOCK[1:], WaitsFor.SOMETHING), Activity.BUSY, id="a lock of a C extension that the user's line calls"),
-        pytest.param(still(0, ("read (soundfile.py:9)", *ON_A_LOCK[1:])), Activity.BUSY, id="a lock inside a package of one file"),
-        pytest.param(still(0, ()), Activity.BUSY, id="a lock of a program that is not Python"),
-        pytest.param(still(0, ("read (pyarrow/fs.py:9)", *ON_A_LOCK[1:])), Activity.BUSY, id="a lock inside a package"),
+        pytest.param(still(0, REDUCE), RankActivity.IN_COLLECTIVE, id="waits for others"),
+        pytest.param(still(0, REDUCE, works=True), RankActivity.BUSY, id="data moves in the collective"),
+        pytest.param(still(0, REDUCE, works=None), RankActivity.BUSY, id="unknown whether it works"),
+        pytest.param(still(0, FORWARD, KernelWait.SOMETHING), RankActivity.BUSY, id="user code that DDP calls"),
+        pytest.param(still(0, CHECKPOINT, KernelWait.SOMETHING), RankActivity.BUSY, id="torch.distributed writes a checkpoint"),
+        pytest.param(still(0, ON_A_LOCK), RankActivity.STUCK, id="a Python lock"),
+        pytest.param(still(0, ON_A_LOCK[1:]), RankActivity.STUCK, id="a lock that the user's line takes"),
         pytest.param(
-            still(0, (ON_A_LOCK[0], "read (pyarrow/fs.py:9)", *ON_A_LOCK[1:])), Activity.BUSY, id="a Python lock that a package waits for"
+            still(0, ON_A_LOCK[1:], KernelWait.SOMETHING), RankActivity.BUSY, id="a lock of a C extension that the user's line calls"
         ),
-        pytest.param(still(0, ON_A_LOCK, WaitsFor.FILE), Activity.STUCK, id="a dead file system"),
-        pytest.param(still(0, ON_A_LOCK, WaitsFor.SIGNAL), Activity.BUSY, id="a signal, perhaps of a timer"),
-        pytest.param(still(0, ON_A_LOCK, WaitsFor.SOMETHING), Activity.BUSY, id="sleeps, or waits for an answer"),
-        pytest.param(still(0, ON_A_LOCK, WaitsFor.UNKNOWN), Activity.BUSY, id="the kernel does not say"),
-        pytest.param(still(0, ON_A_LOCK, helper="upload (train.py:50)"), Activity.BUSY, id="waits for a thread of its own"),
-        pytest.param(still(0, ON_A_LOCK, WaitsFor.PROCESS, children=(STUCK_CHILD,)), Activity.STUCK, id="its child is stuck"),
-        pytest.param(still(0, ON_A_LOCK, WaitsFor.PROCESS, children=(QUIET_CHILD,)), Activity.BUSY, id="its child sleeps"),
-        pytest.param(still(0, ON_A_LOCK, WaitsFor.PROCESS), Activity.BUSY, id="waits for a process that we do not see"),
-        pytest.param(still(0, ON_A_LOCK, children=(replace(QUIET_CHILD, works=True),)), Activity.BUSY, id="its child works"),
+        pytest.param(still(0, ("read (soundfile.py:9)", *ON_A_LOCK[1:])), RankActivity.BUSY, id="a lock inside a package of one file"),
+        pytest.param(still(0, ()), RankActivity.BUSY, id="a lock of a program that is not Python"),
+        pytest.param(still(0, ("read (pyarrow/fs.py:9)", *ON_A_LOCK[1:])), RankActivity.BUSY, id="a lock inside a package"),
         pytest.param(
-            still(0, LOADER, WaitsFor.SOMETHING, children=(QUIET_CHILD, STUCK_CHILD)), Activity.STUCK, id="its data loader is stuck"
+            still(0, (ON_A_LOCK[0], "read (pyarrow/fs.py:9)", *ON_A_LOCK[1:])),
+            RankActivity.BUSY,
+            id="a Python lock that a package waits for",
         ),
-        pytest.param(still(0, LOADER, WaitsFor.SOMETHING, children=(QUIET_CHILD,)), Activity.BUSY, id="no data loader is at work"),
-        pytest.param(still(0, LOADER, WaitsFor.SOMETHING, children=(STOPPED_CHILD,)), Activity.STOPPED, id="its data loader is stopped"),
+        pytest.param(still(0, ON_A_LOCK, KernelWait.FILE), RankActivity.STUCK, id="a dead file system"),
+        pytest.param(still(0, ON_A_LOCK, KernelWait.SIGNAL), RankActivity.BUSY, id="a signal, perhaps of a timer"),
+        pytest.param(still(0, ON_A_LOCK, KernelWait.SOMETHING), RankActivity.BUSY, id="sleeps, or waits for an answer"),
+        pytest.param(still(0, ON_A_LOCK, KernelWait.UNKNOWN), RankActivity.BUSY, id="the kernel does not say"),
+        pytest.param(still(0, ON_A_LOCK, helper="upload (train.py:50)"), RankActivity.BUSY, id="waits for a thread of its own"),
+        pytest.param(still(0, ON_A_LOCK, KernelWait.PROCESS, children=(STUCK_CHILD,)), RankActivity.STUCK, id="its child is stuck"),
+        pytest.param(still(0, ON_A_LOCK, KernelWait.PROCESS, children=(QUIET_CHILD,)), RankActivity.BUSY, id="its child sleeps"),
+        pytest.param(still(0, ON_A_LOCK, KernelWait.PROCESS), RankActivity.BUSY, id="waits for a process that we do not see"),
+        pytest.param(still(0, ON_A_LOCK, children=(replace(QUIET_CHILD, works=True),)), RankActivity.BUSY, id="its child works"),
         pytest.param(
-            still(0, SLEEPS, works=True, pending=Collective("all_reduce", "0", 7)),
-            Activity.IN_COLLECTIVE,
+            still(0, LOADER, KernelWait.SOMETHING, children=(QUIET_CHILD, STUCK_CHILD)), RankActivity.STUCK, id="its data loader is stuck"
+        ),
+        pytest.param(still(0, LOADER, KernelWait.SOMETHING, children=(QUIET_CHILD,)), RankActivity.BUSY, id="no data loader is at work"),
+        pytest.param(
+            still(0, LOADER, KernelWait.SOMETHING, children=(STOPPED_CHILD,)), RankActivity.STOPPED, id="its data loader is stopped"
+        ),
+        pytest.param(
+            still(0, SLEEPS, works=True, pending=CollectiveWait("all_reduce", "0", 7)),
+            RankActivity.IN_COLLECTIVE,
             id="the flight recorder knows better",
         ),
-        pytest.param(None, Activity.BUSY, id="no evidence"),
+        pytest.param(None, RankActivity.BUSY, id="no evidence"),
     ],
 )
-def test_what_a_rank_does(seen: RankStacks | None, found: Activity) -> None:
-    assert activity(rank(0), seen, on_gpus=False) is found
+def test_what_a_rank_does(seen: RankStacks | None, found: RankActivity) -> None:
+    assert classify_activity(rank(0), seen, on_gpus=False) is found
 
 
 def test_a_file_system_that_is_still_dead_after_a_restart_gets_time() -> None:
-    dead = {0: still(0, REDUCE), 1: still(1, ON_A_LOCK, WaitsFor.FILE)}
+    dead = {0: still(0, REDUCE), 1: still(1, ON_A_LOCK, KernelWait.FILE)}
     locked = {0: still(0, REDUCE), 1: still(1, ON_A_LOCK)}
     ranks = [rank(0), rank(1)]
-    assert [is_certain(spec(), ranks, dead, again) for again in (False, True)] == [True, False]
-    assert [is_certain(spec(), ranks, locked, again) for again in (False, True)] == [True, True]
+    assert [is_hang_proven(spec(), ranks, dead, again) for again in (False, True)] == [True, False]
+    assert [is_hang_proven(spec(), ranks, locked, again) for again in (False, True)] == [True, True]
 
 
 def test_a_stopped_process_is_stuck_unless_it_ran_while_it_was_watched() -> None:
     stopped = rank(0, os_state="T")
-    assert activity(stopped, None, on_gpus=False) is Activity.STOPPED
-    assert activity(stopped, still(0, SLEEPS), on_gpus=False) is Activity.STOPPED
-    assert activity(stopped, still(0, SLEEPS, works=True), on_gpus=False) is Activity.BUSY
+    assert classify_activity(stopped, None, on_gpus=False) is RankActivity.STOPPED
+    assert classify_activity(stopped, still(0, SLEEPS), on_gpus=False) is RankActivity.STOPPED
+    assert classify_activity(stopped, still(0, SLEEPS, works=True), on_gpus=False) is RankActivity.BUSY
 
 
 def test_the_hang_drill_is_certain_whatever_other_threads_do() -> None:
-    seen = still(0, REDUCE, WaitsFor.SIGNAL, works=True, helper="f (x.py:1)")
-    assert activity(rank(0, drill="hang"), seen, on_gpus=False) is Activity.STUCK
-    assert activity(rank(0), seen, on_gpus=False) is Activity.BUSY
+    seen = still(0, REDUCE, KernelWait.SIGNAL, works=True, helper="f (x.py:1)")
+    assert classify_activity(rank(0, drill="hang"), seen, on_gpus=False) is RankActivity.STUCK
+    assert classify_activity(rank(0), seen, on_gpus=False) is RankActivity.BUSY
 
 
-WORKS = still(1, SLEEPS, WaitsFor.SOMETHING)
+WORKS = still(1, SLEEPS, KernelWait.SOMETHING)
 
 
 @pytest.mark.parametrize(
@@ -279,8 +285,8 @@ WORKS = still(1, SLEEPS, WaitsFor.SOMETHING)
         pytest.param(
             [rank(0), rank(1)],
             [
-                still(0, SLEEPS, works=True, pending=Collective("all_reduce", "0", 7)),
-                still(1, SLEEPS, works=True, pending=Collective("barrier", "0", 7)),
+                still(0, SLEEPS, works=True, pending=CollectiveWait("all_reduce", "0", 7)),
+                still(1, SLEEPS, works=True, pending=CollectiveWait("barrier", "0", 7)),
             ],
             {"gpus_per_node": 1},
             True,
@@ -288,14 +294,14 @@ WORKS = still(1, SLEEPS, WaitsFor.SOMETHING)
         ),
         pytest.param(
             [rank(0), rank(1)],
-            [still(n, SLEEPS, works=True, pending=Collective("all_reduce", "0", 7)) for n in (0, 1)],
+            [still(n, SLEEPS, works=True, pending=CollectiveWait("all_reduce", "0", 7)) for n in (0, 1)],
             {"gpus_per_node": 1},
             False,
             id="GPUs in one long collective",
         ),
         pytest.param(
             [rank(0), rank(1)],
-            [still(0, SLEEPS, works=True, pending=Collective("all_reduce", "0", 7)), still(1, ON_A_LOCK)],
+            [still(0, SLEEPS, works=True, pending=CollectiveWait("all_reduce", "0", 7)), still(1, ON_A_LOCK)],
             {"gpus_per_node": 1},
             True,
             id="a GPU waits for a rank that is stuck",
@@ -303,7 +309,7 @@ WORKS = still(1, SLEEPS, WaitsFor.SOMETHING)
     ],
 )
 def test_a_hang_needs_proof(ranks: list[RankReport], seen: list[RankStacks], asks: dict[str, Any], certain: bool) -> None:
-    assert is_certain(spec(**asks), ranks, {s.rank: s for s in seen}) is certain
+    assert is_hang_proven(spec(**asks), ranks, {s.rank: s for s in seen}) is certain
 
 
 @pytest.mark.parametrize(
@@ -318,13 +324,13 @@ def test_a_hang_needs_proof(ranks: list[RankReport], seen: list[RankStacks], ask
         ),
         pytest.param(
             [rank(0)],
-            [still(0, ("<module> (train.py:3)",), WaitsFor.SOMETHING)],
+            [still(0, ("<module> (train.py:3)",), KernelWait.SOMETHING)],
             "rank 0 has been at train.py:3 for 12 s. KeepStep restarts",
             id="the only rank, outside of a function",
         ),
         pytest.param(
             [rank(0), rank(1)],
-            [still(0, SLEEPS, WaitsFor.SOMETHING), WORKS],
+            [still(0, SLEEPS, KernelWait.SOMETHING), WORKS],
             "rank 0 has been in stuck() (train.py:7) for 12 s; 1 more rank is busy too. KeepStep",
             id="both work",
         ),

@@ -16,8 +16,8 @@ from workers.contract.messages import RankReport
 from workers.contract.protection import CountedUpdates, ProtectionState, StartHistory, StartKind
 from workers.contract.timesheet import Bucket
 from workers.policy.diagnosis.protection import DECLARED, PROVEN, SNAPSHOTS, UNSEEN
-from workers.policy.diagnosis.rank_progress import silence
-from workers.policy.model.group import Group, Stage, new_group
+from workers.policy.diagnosis.rank_progress import measure_silence
+from workers.policy.model.group import CoordinatorState, Group, new_group
 from workers.policy.restart import decide_group
 
 FALLBACK = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The trainer resumes by itself")
@@ -39,7 +39,9 @@ def decide(before: Group, ranks: list[RankReport]) -> Group:
 
 
 def new_job(**fields: Any) -> Group:
-    return change_group(new_group(spec(**fields), NOW - 30), stage=Stage.TRAINING, generation=GENERATION, incarnations={0: "i0", 1: "i1"})
+    return change_group(
+        new_group(spec(**fields), NOW - 30), stage=CoordinatorState.TRAINING, generation=GENERATION, incarnations={0: "i0", 1: "i1"}
+    )
 
 
 def restarted(**fields: Any) -> Group:
@@ -165,27 +167,27 @@ def test_a_later_stage_has_its_own_start(
 @pytest.mark.parametrize(
     ("earlier", "stage"),
     [
-        pytest.param([rank(n, restored=0, is_unasked=True) for n in range(2)], Stage.TRAINING, id="a trainer"),
-        pytest.param(counted(), Stage.TRAINING, id="a plain loop"),
-        pytest.param([rank(n, restored=0) for n in range(2)], Stage.STOPPING, id="our calls"),
+        pytest.param([rank(n, restored=0, is_unasked=True) for n in range(2)], CoordinatorState.TRAINING, id="a trainer"),
+        pytest.param(counted(), CoordinatorState.TRAINING, id="a plain loop"),
+        pytest.param([rank(n, restored=0) for n in range(2)], CoordinatorState.STOPPING, id="our calls"),
     ],
 )
-def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankReport], stage: Stage) -> None:
+def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankReport], stage: CoordinatorState) -> None:
     job = decide(new_job(), earlier).with_generation(training=False, stacks_asked_at=NOW - 1)
 
-    def load(seconds: float) -> tuple[Stage, bool]:
+    def load(seconds: float) -> tuple[CoordinatorState, bool]:
         loading = [status(n, silent(n), silent={n: seconds}, stacks=(stacks(n, "load (train.py:3)"),), stacks_of=NOW - 1) for n in range(2)]
         after = decide_group(job, look(*loading), NOW).group
         return after.stage, bool(after.log.pauses)
 
-    goes_on = stage is Stage.TRAINING
+    goes_on = stage is CoordinatorState.TRAINING
     assert load(9000.0) == (stage, goes_on)  # it may be stuck, so the user must hear of it
-    assert load(job.spec.timeouts.start_s - 10) == (Stage.TRAINING, not goes_on)
+    assert load(job.spec.timeouts.start_s - 10) == (CoordinatorState.TRAINING, not goes_on)
 
 
 def test_a_loop_before_the_restored_stage_is_part_of_the_recovery() -> None:
     assert not decide(
-        group(Stage.TRAINING, recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), both(protection=LATER_LOOP)
+        group(CoordinatorState.TRAINING, recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), both(protection=LATER_LOOP)
     ).generation.training
 
 
@@ -215,20 +217,20 @@ def test_a_stage_with_snapshots_may_end_between_two_reports(earlier: dict[str, A
 
 def test_a_later_stage_without_snapshots_has_no_deadline_for_steps() -> None:
     ranks = [rank(n, restored=30, reports_steps=False, protection=FALLBACK) for n in range(2)]
-    after = decide(group(Stage.TRAINING), ranks)
-    assert (silence(after, ranks_seen(*ranks), after.ranks, NOW).limit, after.may_hold_state) == (math.inf, True)
+    after = decide(group(CoordinatorState.TRAINING), ranks)
+    assert (measure_silence(after, ranks_seen(*ranks), after.ranks, NOW).limit, after.may_hold_state) == (math.inf, True)
 
 
 @pytest.mark.parametrize(("hang_s", "limit"), [("auto", math.inf), (7.0, 7.0)])
 def test_only_the_users_limit_applies_to_the_work_after_a_trainer(hang_s: float | str, limit: float) -> None:
     ranks = [rank(n, has_left_trainer=True) for n in range(2)]
-    after = decide(group(Stage.TRAINING, given=spec(hang_s=hang_s)), ranks)
-    assert silence(after, ranks_seen(*ranks), after.ranks, NOW).limit == limit
+    after = decide(group(CoordinatorState.TRAINING, given=spec(hang_s=hang_s)), ranks)
+    assert measure_silence(after, ranks_seen(*ranks), after.ranks, NOW).limit == limit
 
 
 def test_the_limit_for_silence_applies_after_a_trainer() -> None:
     ranks = [rank(n, has_left_trainer=True) for n in range(2)]
-    after = decide(group(Stage.TRAINING, given=spec(hang_s="auto", silence_s=5.0)), ranks)
+    after = decide(group(CoordinatorState.TRAINING, given=spec(hang_s="auto", silence_s=5.0)), ranks)
     seen = ranks_seen(*ranks)
     agents = tuple(replace(agent, status=replace(agent.status, quiet={0: 6.0, 1: 6.0})) for agent in seen.agents)
-    assert silence(after, replace(seen, agents=agents), after.ranks, NOW).over
+    assert measure_silence(after, replace(seen, agents=agents), after.ranks, NOW).over

@@ -10,10 +10,17 @@ from keepstep.protocol.report import RankPhase
 from tests.workers.make import NOW, ended, group, look, rank, ranks_seen, recovery, silent, spec, status
 from workers.contract.messages import RankReport
 from workers.policy.diagnosis.incidents import with_phases
-from workers.policy.diagnosis.rank_progress import EXIT_S, QUIET_S, settled, silence, suspicious_after, training_since
-from workers.policy.model.group import Stage
-from workers.policy.model.group_state import Recovery
-from workers.policy.model.observation import AgentSeen, Observation
+from workers.policy.diagnosis.rank_progress import (
+    EXIT_S,
+    QUIET_S,
+    mark_ended_if_raised,
+    measure_silence,
+    stack_check_delay_s,
+    training_since,
+)
+from workers.policy.model.group import CoordinatorState
+from workers.policy.model.group_state import RecoveryProgress
+from workers.policy.model.observation import AgentObservation, GroupObservation
 
 OPEN = recovery()
 
@@ -56,7 +63,7 @@ OPEN = recovery()
         ),
     ],
 )
-def test_phases_add_up_to_the_recovery(open_one: Recovery, ranks: list[RankReport], phases: dict[str, float]) -> None:
+def test_phases_add_up_to_the_recovery(open_one: RecoveryProgress, ranks: list[RankReport], phases: dict[str, float]) -> None:
     incident = with_phases(open_one, tuple(ranks), NOW)
     assert incident.phases_ms == pytest.approx(phases, abs=0.01)
     assert list(incident.phases_ms) == list(phases)
@@ -77,7 +84,7 @@ def test_phases_add_up_to_the_recovery(open_one: Recovery, ranks: list[RankRepor
     ],
 )
 def test_training_since(ranks: list[RankReport], reports_steps: bool, recovering: bool, since: float | None) -> None:
-    given = group(Stage.TRAINING, reports_steps=reports_steps, recovery=OPEN if recovering else None)
+    given = group(CoordinatorState.TRAINING, reports_steps=reports_steps, recovery=OPEN if recovering else None)
     assert training_since(given, tuple(ranks), NOW) == since
 
 
@@ -99,17 +106,17 @@ def test_training_since(ranks: list[RankReport], reports_steps: bool, recovering
     ],
 )
 def test_limit_of_silence(report: RankReport, changes: dict[str, Any], longest_pause: float, limit: float, setting: str) -> None:
-    given = group(Stage.TRAINING, given=spec(nodes=1, **changes), longest_pause=longest_pause)
-    short = silence(given, aged(report, age=limit - 1), (report,), NOW)
-    long = silence(given, aged(report, age=limit + 1), (report,), NOW)
+    given = group(CoordinatorState.TRAINING, given=spec(nodes=1, **changes), longest_pause=longest_pause)
+    short = measure_silence(given, aged(report, age=limit - 1), (report,), NOW)
+    long = measure_silence(given, aged(report, age=limit + 1), (report,), NOW)
     assert short is not None
     assert long is not None
     assert (short.limit, short.name, short.over, long.over) == (limit, f"timeouts.{setting}", False, True)
     assert (long.age, long.since) == (pytest.approx(limit + 1), pytest.approx(NOW - limit - 1))
 
 
-def aged(report: RankReport, age: float) -> Observation:
-    return Observation((AgentSeen(0, status(0, report, silent={0: age}), heard_at=NOW),))
+def aged(report: RankReport, age: float) -> GroupObservation:
+    return GroupObservation((AgentObservation(0, status(0, report, silent={0: age}), heard_at=NOW),))
 
 
 @pytest.mark.parametrize(
@@ -130,13 +137,15 @@ def aged(report: RankReport, age: float) -> Observation:
     ],
 )
 def test_age_of_silence(ranks: list[RankReport], age: float | None) -> None:
-    found = silence(group(Stage.TRAINING, reports_steps=any(r.reports_steps for r in ranks)), ranks_seen(*ranks), tuple(ranks), NOW)
+    found = measure_silence(
+        group(CoordinatorState.TRAINING, reports_steps=any(r.reports_steps for r in ranks)), ranks_seen(*ranks), tuple(ranks), NOW
+    )
     assert (found.age if found is not None else None) == (None if age is None else pytest.approx(age))
 
 
 def test_ranks_that_hang_before_they_attach_are_judged_where_an_earlier_generation_attached() -> None:
     ranks = (silent(0, started_at=NOW - 601), silent(1, started_at=NOW - 601))
-    found = silence(group(Stage.TRAINING, reports_steps=True), ranks_seen(*ranks), ranks, NOW)
+    found = measure_silence(group(CoordinatorState.TRAINING, reports_steps=True), ranks_seen(*ranks), ranks, NOW)
     assert found is not None
     assert found.over
 
@@ -144,10 +153,10 @@ def test_ranks_that_hang_before_they_attach_are_judged_where_an_earlier_generati
 def test_the_age_is_the_agents_and_grows_only_a_little_after_its_last_word() -> None:
     """The rank's own times may be of another clock; an agent that is not heard is another failure than a rank that is silent."""
     report = rank(0, step_at=NOW - 9_999, started_at=NOW - 9_999)
-    given = group(Stage.TRAINING, given=spec(nodes=1))
+    given = group(CoordinatorState.TRAINING, given=spec(nodes=1))
     for heard_ago, age in ((0.0, 9.5), (0.9, 10.4), (9_999.0, 10.5)):
-        seen = Observation((AgentSeen(0, status(0, report, silent={0: 9.5}), heard_at=NOW - heard_ago),))
-        found = silence(given, seen, (report,), NOW)
+        seen = GroupObservation((AgentObservation(0, status(0, report, silent={0: 9.5}), heard_at=NOW - heard_ago),))
+        found = measure_silence(given, seen, (report,), NOW)
         assert found is not None
         assert found.age == pytest.approx(age, abs=1e-3)
 
@@ -165,7 +174,9 @@ def test_silence_of_scripts_that_report_no_steps(silence_s: float | None, ages: 
     """Opt-in; a rank that has ended (None) shows nothing more."""
     ranks = tuple(silent(n) if age is not None else ended(n, reports_steps=False) for n, age in enumerate(ages))
     statuses = [status(n, r, quiet={n: age} if age is not None else {}) for n, (r, age) in enumerate(zip(ranks, ages, strict=True))]
-    found = silence(group(Stage.TRAINING, reports_steps=False, given=spec(silence_s=silence_s)), look(*statuses), ranks, NOW)
+    found = measure_silence(
+        group(CoordinatorState.TRAINING, reports_steps=False, given=spec(silence_s=silence_s)), look(*statuses), ranks, NOW
+    )
     assert (found is not None and found.over) is is_hang
     if found is not None and found.over:
         assert (found.said, found.setting) == ("no log output and no CPU time for 61.0 s", "the limit is 1 min, set by timeouts.silence_s")
@@ -176,13 +187,13 @@ def test_silence_of_scripts_that_report_no_steps(silence_s: float | None, ages: 
     [("auto", None, 8.0), ("auto", 1.0, 8.0), ("auto", 20.0, 60.0), (3.0, 20.0, 3.0), (900.0, 1.0, 900.0)],
 )
 def test_when_silence_is_worth_a_look(deadlock_s: Any, step_seconds: float | None, after: float) -> None:
-    given = group(Stage.TRAINING, given=spec(deadlock_s=deadlock_s))
-    assert suspicious_after(given, (rank(0, step_seconds=step_seconds), rank(1, step_seconds=0.1))) == after
+    given = group(CoordinatorState.TRAINING, given=spec(deadlock_s=deadlock_s))
+    assert stack_check_delay_s(given, (rank(0, step_seconds=step_seconds), rank(1, step_seconds=0.1))) == after
 
 
 def test_a_rank_that_raised_and_does_not_end_counts_as_ended() -> None:
     raised = rank(0, failed_at=NOW - EXIT_S - 0.1)
-    after = settled(raised, NOW)
+    after = mark_ended_if_raised(raised, NOW)
     assert (after.exit_code, after.ended_at) == (1, raised.failed_at)
     for same in (rank(0), rank(0, failed_at=NOW - EXIT_S + 0.1), ended(0, -9, failed_at=NOW - 99)):
-        assert settled(same, NOW) == same
+        assert mark_ended_if_raised(same, NOW) == same

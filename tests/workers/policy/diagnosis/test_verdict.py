@@ -9,7 +9,14 @@ import pytest
 
 from tests.workers.make import NOW, PEER_GONE, ended, error, rank
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.diagnosis.verdict import DRILL_EXIT_CODE, SECONDARY, failed, judge, only_secondary, secondary
+from workers.policy.diagnosis.verdict import (
+    DRILL_EXIT_CODE,
+    SECONDARY,
+    has_failed,
+    has_only_secondary_failures,
+    is_secondary_failure,
+    judge_failure,
+)
 
 USER, MEMORY, DISK, INFRASTRUCTURE, UNKNOWN = (
     FailureClass.USER,
@@ -205,10 +212,10 @@ def raised(type: str, message: str = "") -> RankReport:
     ],
 )
 def test_blame(ranks: list[RankReport], kind: FailureClass, cause: str, blamed: int, signature: str) -> None:
-    verdict = judge(ranks)
+    verdict = judge_failure(ranks)
     assert verdict is not None
     assert (verdict.kind, verdict.cause, verdict.rank, verdict.signature) == (kind, cause, blamed, signature)
-    assert judge(list(reversed(ranks))) == verdict
+    assert judge_failure(list(reversed(ranks))) == verdict
 
 
 @pytest.mark.parametrize(
@@ -222,7 +229,7 @@ def test_blame(ranks: list[RankReport], kind: FailureClass, cause: str, blamed: 
     ],
 )
 def test_nothing_to_blame(ranks: list[RankReport]) -> None:
-    assert judge(ranks) is None
+    assert judge_failure(ranks) is None
 
 
 @pytest.mark.parametrize(
@@ -240,7 +247,7 @@ def test_nothing_to_blame(ranks: list[RankReport]) -> None:
     ],
 )
 def test_evidence(report: RankReport, evidence: str) -> None:
-    verdict = judge([report])
+    verdict = judge_failure([report])
     assert verdict is not None
     assert verdict.evidence == evidence
 
@@ -253,14 +260,18 @@ def test_evidence(report: RankReport, evidence: str) -> None:
     ],
 )
 def test_evidence_of_an_early_exit(step: int | None, where: str) -> None:
-    verdict = judge([ended(0, 0, NOW - 3, step=step), ended(1, 1, error=VICTIM.error)])
+    verdict = judge_failure([ended(0, 0, NOW - 3, step=step), ended(1, 1, error=VICTIM.error)])
     assert verdict is not None
     assert where in verdict.evidence
     assert (verdict.at, verdict.exit_code) == (NOW - 3, 0)
 
 
 def test_facts_of_the_end_are_kept() -> None:
-    killed, exited, raised_ = judge([ended(1, -9, tail="last words")]), judge([ended(1, 3, tail="usage")]), judge([RAISED])
+    killed, exited, raised_ = (
+        judge_failure([ended(1, -9, tail="last words")]),
+        judge_failure([ended(1, 3, tail="usage")]),
+        judge_failure([RAISED]),
+    )
     assert killed is not None
     assert (killed.signal, killed.exit_code, killed.excerpt, killed.at) == (9, None, "last words", NOW - 0.01)
     assert exited is not None
@@ -270,9 +281,9 @@ def test_facts_of_the_end_are_kept() -> None:
 
 
 def test_same_cause_at_the_same_place_has_the_same_signature_on_another_rank_and_message() -> None:
-    verdicts = [judge([ended(n, 1, error=error("ValueError", f"sample {n}"))]) for n in (0, 1)]
+    verdicts = [judge_failure([ended(n, 1, error=error("ValueError", f"sample {n}"))]) for n in (0, 1)]
     assert len({v.signature for v in verdicts if v is not None}) == 1
-    elsewhere = judge([ended(0, 1, error=error("ValueError", "sample 0", "train.py:30 in evaluate"))])
+    elsewhere = judge_failure([ended(0, 1, error=error("ValueError", "sample 0", "train.py:30 in evaluate"))])
     assert elsewhere is not None
     assert elsewhere.signature not in {v.signature for v in verdicts if v is not None}
 
@@ -281,17 +292,17 @@ def test_a_tensorflow_worker_that_lost_its_peer_is_not_blamed() -> None:
     message = (
         "Collective ops is aborted by: Socket closed\nAdditional GRPC error information from remote target /job:worker/replica:0/task:0"
     )
-    assert secondary(raised("UnavailableError", message))
-    assert not secondary(raised("UnavailableError", "Error executing an HTTP request"))
+    assert is_secondary_failure(raised("UnavailableError", message))
+    assert not is_secondary_failure(raised("UnavailableError", "Error executing an HTTP request"))
 
 
 @pytest.mark.parametrize("words", SECONDARY)
 def test_consequences_are_known_by_their_words(words: str) -> None:
-    assert secondary(ended(0, 1, error=error("RuntimeError", f"[gloo] {words} [10.0.0.2]")))
-    assert secondary(ended(0, 1, tail=f"E0101 {words}"))
-    assert not secondary(ended(0, -int(signal.SIGSEGV), tail=words))
-    assert not secondary(rank(0, tail=words))
-    assert not secondary(ended(0, 1, error=error("ValueError", "bad"), tail=words))
+    assert is_secondary_failure(ended(0, 1, error=error("RuntimeError", f"[gloo] {words} [10.0.0.2]")))
+    assert is_secondary_failure(ended(0, 1, tail=f"E0101 {words}"))
+    assert not is_secondary_failure(ended(0, -int(signal.SIGSEGV), tail=words))
+    assert not is_secondary_failure(rank(0, tail=words))
+    assert not is_secondary_failure(ended(0, 1, error=error("ValueError", "bad"), tail=words))
 
 
 @pytest.mark.parametrize(
@@ -307,7 +318,7 @@ def test_consequences_are_known_by_their_words(words: str) -> None:
     ],
 )
 def test_wait_for_the_culprit_only_while_it_may_still_show(ranks: list[RankReport], expected: bool) -> None:
-    assert only_secondary(ranks) is expected
+    assert has_only_secondary_failures(ranks) is expected
 
 
 @pytest.mark.parametrize(
@@ -322,4 +333,4 @@ def test_wait_for_the_culprit_only_while_it_may_still_show(ranks: list[RankRepor
     ],
 )
 def test_failed(report: RankReport, expected: bool) -> None:
-    assert failed(report) is expected
+    assert has_failed(report) is expected

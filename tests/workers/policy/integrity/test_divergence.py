@@ -29,12 +29,12 @@ from tests.workers.make import (
 from workers.contract.agent_messages import LossRise
 from workers.contract.messages import RankReport
 from workers.contract.protection import Rollback
-from workers.policy.checkpoints.retention import to_prune
+from workers.policy.checkpoints.retention import plan_pruning
 from workers.policy.integrity.divergence import handle_divergence
-from workers.policy.integrity.rollback import abandon, drop_abandoned, keep_good
-from workers.policy.model.causes import Cause
+from workers.policy.integrity.rollback import abandon_states, drop_abandoned, keep_good_checkpoint
+from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
-from workers.policy.model.group import Group, Stage
+from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.restart import decide_group
 
 RUINED, NAN = replace(committed(40), ruined=True), rank(1, nan_step=38, step=138)
@@ -61,7 +61,7 @@ def tried(cause: str, group: Group = TRAINS, count: int = 1) -> Group:
         pytest.param(TRAINS, ended(1, -9, nan_step=38), "RollingBack", id="a kill"),
         pytest.param(replace(TRAINS, spec=spec(stop_on_nan=True)), FRESH, "RollingBack", id="the job expects none"),
         pytest.param(TRAINS, replace(RAISED, nan_step=38), "RollingBack", id="the script has noticed too"),
-        pytest.param(TRAINS.go(Stage.FINISHING, NOW), ended(1, nan_step=40), "RollingBack", id="in the last step"),
+        pytest.param(TRAINS.go(CoordinatorState.FINISHING, NOW), ended(1, nan_step=40), "RollingBack", id="in the last step"),
         pytest.param(tried("non_finite"), NAN, "NonFinite", id="again"),
         pytest.param(tried("non_finite"), rank(1, nan_step=500, step=600), "RollingBack", id="much later"),
         pytest.param(TRAINS, rank(1, **METRICS), "Training", id="only metrics"),
@@ -90,7 +90,7 @@ def test_a_job_may_allow_nan() -> None:
 
 
 def test_nan_during_a_suspend_is_not_saved() -> None:
-    before = replace(TRAINS.go(Stage.ENDING, NOW), end=replace(END, save=True))
+    before = replace(TRAINS.go(CoordinatorState.ENDING, NOW), end=replace(END, save=True))
     decision = decide_group(before, ranks_seen(ended(0), ended(1, nan_step=40)), NOW)
     assert (decision.reason, decision.group.is_rolling_back) == ("Stopped", True)
 
@@ -126,7 +126,7 @@ def test_the_message_names_all_steps_since_the_last_sound_sample(finite_step: in
     ("changes", "warns"), [({"restored_at": None}, True), ({"finite_step": 40}, False), ({"nonfinite_since": None}, False)]
 )
 def test_a_job_that_ends_on_nan_metrics_warns_unless_its_weights_are_sound(changes: dict[str, Any], warns: bool) -> None:
-    before = change_group(TRAINS.go(Stage.FINISHING, NOW), checkpoints=(), ranks=(ended(0, **METRICS | changes),))
+    before = change_group(TRAINS.go(CoordinatorState.FINISHING, NOW), checkpoints=(), ranks=(ended(0, **METRICS | changes),))
     decision = decide_group(before, idle(), NOW)
     assert (decision.reason, "Diverged" in said(decision)) == ("Completed", warns)
 
@@ -134,13 +134,15 @@ def test_a_job_that_ends_on_nan_metrics_warns_unless_its_weights_are_sound(chang
 NAN_ON_PURPOSE = tuple(replace(found(step), ruined=step > 10) for step in range(90, 0, -10))
 
 
-@pytest.mark.parametrize(("cause", "step"), [(Cause.NON_FINITE, 10), (Cause.REPLICAS_DIFFER, 90), (Cause.LOSS_RISE, 90)])
-def test_only_a_rollback_for_nan_skips_checkpoints_with_nan(cause: Cause, step: int) -> None:
-    assert drop_abandoned(abandon(TRAINS, cause, 95, 96), NAN_ON_PURPOSE)[0].step == step
+@pytest.mark.parametrize(
+    ("cause", "step"), [(FailureCause.NON_FINITE, 10), (FailureCause.REPLICAS_DIFFER, 90), (FailureCause.LOSS_RISE, 90)]
+)
+def test_only_a_rollback_for_nan_skips_checkpoints_with_nan(cause: FailureCause, step: int) -> None:
+    assert drop_abandoned(abandon_states(TRAINS, cause, 95, 96), NAN_ON_PURPOSE)[0].step == step
 
 
 def test_the_last_checkpoint_before_an_alarm_stays_despite_older_nan() -> None:
-    removed = to_prune(keep_good(TRAINS, 35), found(90).url, NAN_ON_PURPOSE)
+    removed = plan_pruning(keep_good_checkpoint(TRAINS, 35), found(90).url, NAN_ON_PURPOSE)
     assert [found(step).url in removed for step in (10, 20, 30)] == [False, True, False]
 
 
@@ -153,19 +155,21 @@ def test_nan_without_a_rollback_gets_one_event(report: RankReport) -> None:
 @pytest.mark.parametrize(
     ("stage", "earlier", "abandons"),
     [
-        pytest.param(Stage.SAVING, (committed(20),), True, id="it is new"),
-        pytest.param(Stage.SAVING, (committed(10), replace(committed(20), ruined=True)), False, id="the ranks had cleared it"),
-        pytest.param(Stage.TRAINING, (committed(20),), False, id="their reports will come"),
+        pytest.param(CoordinatorState.SAVING, (committed(20),), True, id="it is new"),
+        pytest.param(CoordinatorState.SAVING, (committed(10), replace(committed(20), ruined=True)), False, id="the ranks had cleared it"),
+        pytest.param(CoordinatorState.TRAINING, (committed(20),), False, id="their reports will come"),
     ],
 )
-def test_nan_in_a_checkpoint_without_reports_of_ranks(stage: Stage, earlier: Any, abandons: bool) -> None:
+def test_nan_in_a_checkpoint_without_reports_of_ranks(stage: CoordinatorState, earlier: Any, abandons: bool) -> None:
     after = handle_divergence(change_group(TRAINS.go(stage, NOW), ranks=(), checkpoints=(*earlier, RUINED)), idle(), NOW)
     assert (isinstance(after, Group) and after.checkpoint_step == 20) == abandons
 
 
-@pytest.mark.parametrize(("cause", "good_step"), [(Cause.NON_FINITE, 37), (Cause.NON_FINITE, 29), (Cause.REPLICAS_DIFFER, 37)])
-def test_a_suspend_saves_the_good_state_from_before_a_wrong_resume(cause: Cause, good_step: int) -> None:
-    before = abandon(TRAINS.go(Stage.SAVING, NOW).with_verification(differing_step=30), cause, good_step, good_step + 1)
+@pytest.mark.parametrize(
+    ("cause", "good_step"), [(FailureCause.NON_FINITE, 37), (FailureCause.NON_FINITE, 29), (FailureCause.REPLICAS_DIFFER, 37)]
+)
+def test_a_suspend_saves_the_good_state_from_before_a_wrong_resume(cause: FailureCause, good_step: int) -> None:
+    before = abandon_states(TRAINS.go(CoordinatorState.SAVING, NOW).with_verification(differing_step=30), cause, good_step, good_step + 1)
     seen = look(*(status(node, holdings=(held(node, 30), held(node, 40))) for node in (0, 1)), end=replace(END, save=True))
     saved = [action.step for action in decide_group(before, seen, NOW).actions if isinstance(action, SaveCheckpoint)]
-    assert saved == ([30] if (cause, good_step) == (Cause.NON_FINITE, 37) else [])
+    assert saved == ([30] if (cause, good_step) == (FailureCause.NON_FINITE, 37) else [])

@@ -7,40 +7,47 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.replicas import Occasion, ReplicaDigest
+from keepstep.protocol.replicas import DigestOccasion, ReplicaDigest
 from keepstep.protocol.report import Source
 from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.make import GENERATION, MEMORY_40, NOW, committed, ended, group, held, look, rank, said, spec, status, with_memory
 from tests.workers.make import found as stored
-from workers.contract.agent_messages import Lineage
+from workers.contract.agent_messages import SnapshotLineage
 from workers.policy.integrity.replicas import judge_digests, name_arrays, note_uncompared
-from workers.policy.model.checkpoint_actions import DifferenceNamed, NameDifference, SaveCheckpoint, Saved, SeparateReplicas, Unpin
-from workers.policy.model.group import Decision, Stage
-from workers.policy.model.observation import Observation
-from workers.policy.model.replica_state import Difference, Remedy, ReplicaState
+from workers.policy.model.checkpoint_actions import (
+    CheckpointSaved,
+    DifferenceNamed,
+    NameDifference,
+    SaveCheckpoint,
+    SeparateReplicas,
+    UnpinSnapshots,
+)
+from workers.policy.model.group import CoordinatorState, GroupDecision
+from workers.policy.model.observation import GroupObservation
+from workers.policy.model.replica_state import ReplicaDifference, ReplicaRemedy, ReplicaState
 from workers.policy.restart import decide_group
-from workers.policy.snapshots.restore_plan import without_storage
+from workers.policy.snapshots.restore_plan import find_state_in_memory
 
-BACK, SEPARATE = Remedy.ROLL_BACK, Remedy.SEPARATE
+BACK, SEPARATE = ReplicaRemedy.ROLL_BACK, ReplicaRemedy.SEPARATE
 
 
 @pytest.mark.parametrize(
     ("values", "occasion", "may_repair", "expected"),
     [
-        ("aaaa", Occasion.TRAINING, True, None),
-        ("ab", Occasion.TRAINING, True, (BACK, None, "")),
-        ("baa", Occasion.TRAINING, True, (BACK, 0, "")),
-        ("aabb", Occasion.TRAINING, True, (BACK, None, "")),
-        ("aabbaa", Occasion.TRAINING, True, (BACK, 2, "")),
-        ("abacaa", Occasion.TRAINING, True, (BACK, None, "")),
-        ("abc", Occasion.TRAINING, True, (SEPARATE, None, "Most ranks differ")),
-        ("aab", Occasion.TRAINING, False, (SEPARATE, None, "They differ again after a restart")),
-        ("aab", Occasion.FIRST_STEPS, True, (SEPARATE, None, "They differ from the first steps")),
-        ("ab", Occasion.LOCAL_STEPS, True, (SEPARATE, None, "")),
-        ("baa", Occasion.EDITED, True, (Remedy.SKIP_STEP, None, "")),
+        ("aaaa", DigestOccasion.TRAINING, True, None),
+        ("ab", DigestOccasion.TRAINING, True, (BACK, None, "")),
+        ("baa", DigestOccasion.TRAINING, True, (BACK, 0, "")),
+        ("aabb", DigestOccasion.TRAINING, True, (BACK, None, "")),
+        ("aabbaa", DigestOccasion.TRAINING, True, (BACK, 2, "")),
+        ("abacaa", DigestOccasion.TRAINING, True, (BACK, None, "")),
+        ("abc", DigestOccasion.TRAINING, True, (SEPARATE, None, "Most ranks differ")),
+        ("aab", DigestOccasion.TRAINING, False, (SEPARATE, None, "They differ again after a restart")),
+        ("aab", DigestOccasion.FIRST_STEPS, True, (SEPARATE, None, "They differ from the first steps")),
+        ("ab", DigestOccasion.LOCAL_STEPS, True, (SEPARATE, None, "")),
+        ("baa", DigestOccasion.EDITED, True, (ReplicaRemedy.SKIP_STEP, None, "")),
     ],
 )
-def test_the_remedy_and_the_blame(values: str, occasion: Occasion, may_repair: bool, expected: Any) -> None:
+def test_the_remedy_and_the_blame(values: str, occasion: DigestOccasion, may_repair: bool, expected: Any) -> None:
     digests = {ReplicaDigest(0, 40, ord(value), occasion): [r for r, each in enumerate(values) if each == value] for value in values}
     found = judge_digests(digests, 2, may_repair)
     assert (found and (found.remedy, found.outlier, found.why_script)) == expected
@@ -57,14 +64,16 @@ def test_the_first_array_is_named(theirs: dict[str, int], text: str) -> None:
     assert name_arrays({"b": 1, "a": 2}, theirs) == text
 
 
-def pinned(values: str, step: int = 40, **fields: Any) -> Observation:
+def pinned(values: str, step: int = 40, **fields: Any) -> GroupObservation:
     digests = [ReplicaDigest(GENERATION, step, ord(value), **fields) for value in values]
     return look(*(status(n, rank(n), pinned={n: step}, replicas=((digest, (n,)),)) for n, digest in enumerate(digests)))
 
 
-def decide_until_named(seen: Observation) -> Decision:
+def decide_until_named(seen: GroupObservation) -> GroupDecision:
     incarnations = {agent.index: agent.status.incarnation for agent in seen.agents if agent.status}
-    first = decide_group(group(Stage.TRAINING, training=True, given=spec(len(seen.agents)), incarnations=incarnations), seen, NOW)
+    first = decide_group(
+        group(CoordinatorState.TRAINING, training=True, given=spec(len(seen.agents)), incarnations=incarnations), seen, NOW
+    )
     assert {type(action) for action in first.actions} - {SeparateReplicas} == {NameDifference}
     return decide_group(first.group, replace(seen, results=(DifferenceNamed(" in model/bias"),)), NOW)
 
@@ -78,24 +87,24 @@ def test_the_node_of_an_outlier_gets_a_strike_and_the_job_pays_nothing() -> None
 
 def test_replicas_of_a_faulty_script_are_saved_only_separately() -> None:
     decision = decide_until_named(pinned("abc"))
-    assert (decision.actions, said(decision)) == ((Unpin((40,)), SeparateReplicas(GENERATION)), ["ReplicasDiffer"])
+    assert (decision.actions, said(decision)) == ((UnpinSnapshots((40,)), SeparateReplicas(GENERATION)), ["ReplicasDiffer"])
     assert SaveCheckpoint(GENERATION, 45) in decide_group(decision.group, pinned("def", 45, separate_from=42), NOW).actions
 
 
 def test_local_steps_give_no_alarm() -> None:
-    assert said(decide_until_named(pinned("ab", occasion=Occasion.LOCAL_STEPS))) == []
+    assert said(decide_until_named(pinned("ab", occasion=DigestOccasion.LOCAL_STEPS))) == []
 
 
 @pytest.mark.parametrize(
-    ("remedy", "separate_from", "step"), [(BACK, None, None), (SEPARATE, 41, None), (SEPARATE, 40, 40), (Remedy.SKIP_STEP, None, 39)]
+    ("remedy", "separate_from", "step"), [(BACK, None, None), (SEPARATE, 41, None), (SEPARATE, 40, 40), (ReplicaRemedy.SKIP_STEP, None, 39)]
 )
-def test_no_restart_uses_snapshots_that_may_mix_replicas(remedy: Remedy, separate_from: int | None, step: int | None) -> None:
-    state = ReplicaState(Difference(GENERATION, 40, (0, 1), remedy, separate_from=separate_from))
-    found = without_storage(group(Stage.LOCATING, replicas=state), with_memory((39, 40), (39, 40)))
+def test_no_restart_uses_snapshots_that_may_mix_replicas(remedy: ReplicaRemedy, separate_from: int | None, step: int | None) -> None:
+    state = ReplicaState(ReplicaDifference(GENERATION, 40, (0, 1), remedy, separate_from=separate_from))
+    found = find_state_in_memory(group(CoordinatorState.LOCATING, replicas=state), with_memory((39, 40), (39, 40)))
     assert (found and found.step) == step
 
 
-def stopped(values: str, field: str, separate_from: int | None = None, **fields: Any) -> Observation:
+def stopped(values: str, field: str, separate_from: int | None = None, **fields: Any) -> GroupObservation:
     """All nodes hold step 40. One with "-" has no digest."""
     digests = [((ReplicaDigest(GENERATION, 40, ord(v), separate_from=separate_from), (n,)),) * (v != "-") for n, v in enumerate(values)]
     return look(*(status(n, holdings=(held(n, 40),), **{field: each}, **fields) for n, each in enumerate(digests)), catalog=(stored(30),))
@@ -114,15 +123,15 @@ def stopped(values: str, field: str, separate_from: int | None = None, **fields:
     ],
 )
 def test_snapshots_are_compared_before_a_restart(attempt: int, values: str, field: str, separate_from: int | None, step: int) -> None:
-    before = group(Stage.LOCATING, given=spec(3, attempt=attempt), incarnations={n: f"i{n}" for n in range(3)})
-    seen = stopped(values, field, separate_from, lineage=Lineage((1, GENERATION)))
+    before = group(CoordinatorState.LOCATING, given=spec(3, attempt=attempt), incarnations={n: f"i{n}" for n in range(3)})
+    seen = stopped(values, field, separate_from, lineage=SnapshotLineage((1, GENERATION)))
     restore = decide_group(before.with_generation(number=GENERATION + attempt - 1), seen, NOW).group.restore
     assert (restore and restore.step) == step
 
 
 @pytest.mark.parametrize(("values", "saves"), [("aa", True), ("ab", False)])
 def test_samples_are_compared_before_a_final_checkpoint(values: str, saves: bool) -> None:
-    actions = decide_group(group(Stage.FINISHING), stopped(values, "replica_samples"), NOW).actions
+    actions = decide_group(group(CoordinatorState.FINISHING), stopped(values, "replica_samples"), NOW).actions
     assert [type(action) for action in actions] == [SaveCheckpoint if saves else NameDifference]
 
 
@@ -130,8 +139,8 @@ def test_samples_are_compared_before_a_final_checkpoint(values: str, saves: bool
     ("values", "field", "says"), [("aa", "replica_samples", True), ("aa", "replicas", False), ("--", "replicas", False)]
 )
 def test_a_checkpoint_says_that_it_was_not_compared(values: str, field: str, says: bool) -> None:
-    seen = replace(stopped(values, field), results=(Saved(committed(40)),))
-    assert ("not compared" in decide_group(group(Stage.FINISHING), seen, NOW).group.log.events[0].message) is says
+    seen = replace(stopped(values, field), results=(CheckpointSaved(committed(40)),))
+    assert ("not compared" in decide_group(group(CoordinatorState.FINISHING), seen, NOW).group.log.events[0].message) is says
 
 
 @pytest.mark.parametrize(
@@ -145,7 +154,7 @@ def test_a_checkpoint_says_that_it_was_not_compared(values: str, field: str, say
     ],
 )
 def test_which_restarts_could_hide_a_flipped_bit(source: Source, field: str, noted: int | None, after: int | None) -> None:
-    before = group(Stage.LOCATING, training=False, checkpoints=(committed(20),), replicas=ReplicaState(uncompared_after=noted))
+    before = group(CoordinatorState.LOCATING, training=False, checkpoints=(committed(20),), replicas=ReplicaState(uncompared_after=noted))
     assert note_uncompared(before, stopped("aa", field), replace(MEMORY_40, source=source)).replicas.uncompared_after == after
 
 
@@ -154,8 +163,12 @@ def test_which_restarts_could_hide_a_flipped_bit(source: Source, field: str, not
     [(None, 1, False, True), (40, 1, False, False), (None, 99, False, False), (None, 1, True, False)],
 )
 def test_a_script_that_ends_unsaved_repeats_once(separate_from: int | None, age_s: float, is_repeat: bool, repeats: bool) -> None:
-    state = ReplicaState(Difference(GENERATION, 38, (0, 1), SEPARATE, evidence="named", separate_from=separate_from, found_at=NOW - age_s))
-    before = group(Stage.TRAINING, training=True, replicas=state, restore=replace(MEMORY_40, step=30, separates_replicas=is_repeat))
+    state = ReplicaState(
+        ReplicaDifference(GENERATION, 38, (0, 1), SEPARATE, evidence="named", separate_from=separate_from, found_at=NOW - age_s)
+    )
+    before = group(
+        CoordinatorState.TRAINING, training=True, replicas=state, restore=replace(MEMORY_40, step=30, separates_replicas=is_repeat)
+    )
     assert (decide_group(before, look(status(0, ended(0)), status(1, ended(1))), NOW).reason == "RollingBack") is repeats
 
 
@@ -164,7 +177,9 @@ def test_a_script_that_ends_unsaved_repeats_once(separate_from: int | None, age_
     [(37, 1, False, False), (38, 99, False, True), (400, 1, False, True), (400, 99, False, False), (38, 1, True, False)],
 )
 def test_a_stage_that_ends_unsaved_repeats_once(stage_start: int, age_s: float, is_repeat: bool, repeats: bool) -> None:
-    state = ReplicaState(Difference(GENERATION, 38, (0, 1), SEPARATE, evidence="named", found_at=NOW - age_s))
-    before = group(Stage.TRAINING, training=True, replicas=state, restore=replace(MEMORY_40, step=30, separates_replicas=is_repeat))
+    state = ReplicaState(ReplicaDifference(GENERATION, 38, (0, 1), SEPARATE, evidence="named", found_at=NOW - age_s))
+    before = group(
+        CoordinatorState.TRAINING, training=True, replicas=state, restore=replace(MEMORY_40, step=30, separates_replicas=is_repeat)
+    )
     decision = decide_group(before, pinned("aa", 500, separate_from=500, stage_start=stage_start), NOW)
     assert (decision.reason == "RollingBack", SaveCheckpoint(GENERATION, 500) in decision.actions) == (repeats, not repeats)

@@ -8,15 +8,15 @@ import pytest
 
 from keepstep.protocol.report import Source
 from tests.workers.make import NEXT, NOW, TRAINS, change_group, committed, found, group, idle, rank, ranks_seen, spec, with_memory
-from workers.contract.agent_messages import CheckpointFound
+from workers.contract.agent_messages import CatalogEntry
 from workers.contract.messages import FailureClass, Origin
-from workers.policy.diagnosis.verdict import Verdict
-from workers.policy.integrity.rollback import has_tried, roll_back
-from workers.policy.model.causes import Cause
-from workers.policy.model.group import Group, Stage
+from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.integrity.rollback import has_tried_rollback, roll_back
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.restart import decide_group
 
-VERDICT = Verdict(FailureClass.USER, Cause.NON_FINITE, 1, "NaN", "non_finite", NOW)
+VERDICT = FailureVerdict(FailureClass.USER, FailureCause.NON_FINITE, 1, "NaN", "non_finite", NOW)
 SAVED = change_group(TRAINS, checkpoints=(committed(20), committed(40)), ranks=(rank(0), rank(1)))
 STOPPED = roll_back(SAVED, NOW, VERDICT, 37, 38).group
 
@@ -24,10 +24,12 @@ STOPPED = roll_back(SAVED, NOW, VERDICT, 37, 38).group
 def repeating() -> Group:
     staging = decide_group(STOPPED, idle(catalog=(found(40), found(20))), NOW).group
     launched = decide_group(staging, idle(staged={found(20).url: None}), NOW).group
-    return decide_group(launched.go(Stage.TRAINING, NOW), ranks_seen(*(rank(n, generation=NEXT, step=21) for n in (0, 1))), NOW).group
+    return decide_group(
+        launched.go(CoordinatorState.TRAINING, NOW), ranks_seen(*(rank(n, generation=NEXT, step=21) for n in (0, 1))), NOW
+    ).group
 
 
-@pytest.mark.parametrize("before", [STOPPED, group(Stage.LOCATING, given=spec(attempt=2), protection=STOPPED.protection)])
+@pytest.mark.parametrize("before", [STOPPED, group(CoordinatorState.LOCATING, given=spec(attempt=2), protection=STOPPED.protection)])
 @pytest.mark.parametrize(
     ("catalog", "reason", "step"),
     [
@@ -39,7 +41,7 @@ def repeating() -> Group:
         pytest.param((found(40),), "Launching", 0, id="the start"),
     ],
 )
-def test_where_it_goes(before: Group, catalog: tuple[CheckpointFound, ...] | None, reason: str, step: int | None) -> None:
+def test_where_it_goes(before: Group, catalog: tuple[CatalogEntry, ...] | None, reason: str, step: int | None) -> None:
     decision = decide_group(before, with_memory((40,), (40,), catalog=catalog), NOW)
     assert (decision.reason, decision.group.restore and decision.group.restore.step) == (reason, step)
     assert any("goes back to its start" in event.message for event in decision.group.log.events) == (step == 0)
@@ -51,7 +53,7 @@ def test_it_never_abandons_the_origin() -> None:
 
 
 def test_storage_that_stays_away_does_not_bring_the_snapshots_back() -> None:
-    assert decide_group(STOPPED.go(Stage.LOCATING, NOW - 3600), with_memory((40,), (40,)), NOW).group.restore is None
+    assert decide_group(STOPPED.go(CoordinatorState.LOCATING, NOW - 3600), with_memory((40,), (40,)), NOW).group.restore is None
 
 
 def test_repeated_steps_are_progress_at_no_cost() -> None:
@@ -67,17 +69,17 @@ def test_repeated_steps_are_progress_at_no_cost() -> None:
 
 
 @pytest.mark.parametrize(("newest", "step"), [(found(40), 20), (replace(found(40), attempt=1, generation=NEXT), 40)])
-def test_a_later_restart_takes_only_repeated_steps(newest: CheckpointFound, step: int) -> None:
-    after = decide_group(repeating().go(Stage.LOCATING, NOW), with_memory((41,), (41,), catalog=(newest, found(20))), NOW).group
+def test_a_later_restart_takes_only_repeated_steps(newest: CatalogEntry, step: int) -> None:
+    after = decide_group(repeating().go(CoordinatorState.LOCATING, NOW), with_memory((41,), (41,), catalog=(newest, found(20))), NOW).group
     assert (after.restore.source, after.restore.step) == (Source.STORAGE, step)
 
 
 def test_the_mark_in_storage_is_enough_for_a_later_attempt() -> None:
     seen = idle(catalog=(replace(found(40), abandoned=True), found(20)))
-    assert decide_group(group(Stage.LOCATING), seen, NOW).group.restore.step == 20
+    assert decide_group(group(CoordinatorState.LOCATING), seen, NOW).group.restore.step == 20
 
 
 @pytest.mark.parametrize(("step", "is_tried"), [(21, True), (38, True), (138, True), (139, False)])
 def test_each_cause_gets_one_try_near_a_step(step: int, is_tried: bool) -> None:
-    assert has_tried(repeating(), Cause.NON_FINITE, step) == is_tried
-    assert not has_tried(repeating(), Cause.HARDWARE, step)
+    assert has_tried_rollback(repeating(), FailureCause.NON_FINITE, step) == is_tried
+    assert not has_tried_rollback(repeating(), FailureCause.HARDWARE, step)

@@ -12,13 +12,13 @@ from keepstep.protocol.verification import SketchHeader, Verification
 from tests.workers.make import GENERATION, NOW, RAISED, change_group, error, group, held, look, rank, ranks_seen, recovery, spec, status
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Failure, FailureClass
-from workers.policy.diagnosis.verdict import Verdict
+from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.integrity.second_try import settle_errors
-from workers.policy.model.causes import Cause
-from workers.policy.model.group import Group, Stage
-from workers.policy.recovery.budget import charge
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.recovery.budget import charge_failure
 from workers.policy.restart import decide_group
-from workers.policy.shutdown import finish
+from workers.policy.shutdown import finish_group
 
 AUTO = spec(max_user_errors="auto")
 EARLIER = Failure(NOW - 600, FailureClass.USER, "exception", "ValueError", 20)
@@ -52,7 +52,7 @@ def count_warnings(after: Group) -> int:
 def test_the_restored_step(base: int, changes: dict[str, Any], expected: int) -> None:
     proven = (SketchHeader(base, base + 1, GENERATION, 2, 60.0, Verification.EXACT),)
     seen = look(*(status(i, holdings=(held(i, base), held(i, 40)), sketches=proven) for i in (0, 1)))
-    restore = decide_group(group(Stage.LOCATING, **{"failures": (ERROR,)} | changes), seen, NOW).group.restore
+    restore = decide_group(group(CoordinatorState.LOCATING, **{"failures": (ERROR,)} | changes), seen, NOW).group.restore
     assert (restore.step, restore.reached_step) == (expected, 40)
 
 
@@ -68,7 +68,7 @@ def test_the_restored_step(base: int, changes: dict[str, Any], expected: int) ->
     ],
 )
 def test_a_skipped_error_warns_once(restore: RestoreOrder | None, facts: dict[str, Any], warnings: int, rerun_step: int | None) -> None:
-    after = group(Stage.TRAINING, failures=(ERROR,), restore=restore, reports_steps=restore is not None)
+    after = group(CoordinatorState.TRAINING, failures=(ERROR,), restore=restore, reports_steps=restore is not None)
     for _ in range(2):
         after = decide_group(after, ranks_seen(rank(0, **facts), rank(1, **facts)), NOW).group
     assert (count_warnings(after), after.history.failures[0].rerun_step) == (warnings, rerun_step)
@@ -77,38 +77,42 @@ def test_a_skipped_error_warns_once(restore: RestoreOrder | None, facts: dict[st
 @pytest.mark.parametrize(("restore", "step", "warnings"), [(REPEAT, 40, 0), (REPEAT, None, 1), (NEWEST, None, 1)])
 def test_an_error_after_the_last_step(restore: RestoreOrder, step: int | None, warnings: int) -> None:
     ranks = tuple(rank(i, step=step, restored=restore.step, exit_code=0, ended_at=NOW) for i in (0, 1))
-    after = finish(group(Stage.FINISHING, failures=(ERROR,), restore=restore, ranks=ranks), ranks_seen(*ranks), NOW + 9999).group
+    after = finish_group(
+        group(CoordinatorState.FINISHING, failures=(ERROR,), restore=restore, ranks=ranks), ranks_seen(*ranks), NOW + 9999
+    ).group
     assert (after.result.outcome, count_warnings(after)) == ("SUCCEEDED", warnings)
 
 
 @pytest.mark.parametrize(("step_s", "failures", "pause_s"), [(1, (), 0), (90, (), 72), (1e9, (), 180), (1e9, (EARLIER,), 12)])
 def test_the_pause_is_a_share_of_the_training_since_the_last_error(step_s: float, failures: tuple[Failure, ...], pause_s: int) -> None:
     seen = ranks_seen(rank(0), replace(RAISED, step_seconds=step_s))
-    assert decide_group(group(Stage.TRAINING, given=AUTO, failures=failures), seen, NOW).group.history.not_before == NOW + pause_s
+    assert (
+        decide_group(group(CoordinatorState.TRAINING, given=AUTO, failures=failures), seen, NOW).group.history.not_before == NOW + pause_s
+    )
 
 
 @pytest.mark.parametrize("name", ["ValueError", "Long" * 30])
 def test_only_an_error_that_returns_is_the_users(name: str) -> None:
     seen = ranks_seen(rank(0, restored=0), replace(RAISED, restored=0, error=error(name, "bad sample")))
-    first = decide_group(group(Stage.TRAINING, given=AUTO), seen, NOW).group
-    second = decide_group(group(Stage.TRAINING, given=AUTO, restore=REPEAT, failures=first.history.failures), seen, NOW).group
+    first = decide_group(group(CoordinatorState.TRAINING, given=AUTO), seen, NOW).group
+    second = decide_group(group(CoordinatorState.TRAINING, given=AUTO, restore=REPEAT, failures=first.history.failures), seen, NOW).group
     assert [each.history.incidents[-1].kind for each in (first, second)] == ["unknown", "user_error"]
     assert first.log.events[-1].message.startswith("cause unclear: rank 1 raised")
 
 
 def test_code_that_lacked_memory_runs_again_at_once() -> None:
     seen = ranks_seen(rank(0, step=41), replace(RAISED, error=error("MemoryError", ""), step_seconds=1e9))
-    after = decide_group(group(Stage.TRAINING), seen, NOW).group
+    after = decide_group(group(CoordinatorState.TRAINING), seen, NOW).group
     assert (after.history.failures[-1].rerun_step, after.history.not_before) == (40, NOW)
 
 
-SEGFAULT = Verdict(FailureClass.INFRASTRUCTURE, Cause.SIGNAL, 0, "", "signal SIGSEGV", NOW, signal=11)
-HANG = Verdict(FailureClass.UNKNOWN, Cause.HANG, 0, "", "hang at evaluate", NOW)
+SEGFAULT = FailureVerdict(FailureClass.INFRASTRUCTURE, FailureCause.SIGNAL, 0, "", "signal SIGSEGV", NOW, signal=11)
+HANG = FailureVerdict(FailureClass.UNKNOWN, FailureCause.HANG, 0, "", "hang at evaluate", NOW)
 
 
-def crash(before: Group, verdict: Verdict, reached: int, **facts: Any) -> Group:
+def crash(before: Group, verdict: FailureVerdict, reached: int, **facts: Any) -> Group:
     ranks = (rank(0, **{"step": reached, "restored": 0} | facts), rank(1, step=reached, restored=0))
-    return charge(change_group(before, best_step=reached, ranks=ranks, reports_steps=True), NOW, verdict)[0]
+    return charge_failure(change_group(before, best_step=reached, ranks=ranks, reports_steps=True), NOW, verdict)[0]
 
 
 def train_past(before: Group, step: int, start: int) -> Group:
@@ -128,12 +132,12 @@ def train_past(before: Group, step: int, start: int) -> Group:
         pytest.param(replace(HANG, kind=FailureClass.INFRASTRUCTURE), {}, None, id="SIGSTOP"),
         pytest.param(replace(SEGFAULT, signal=9), {}, None, id="SIGKILL"),
         pytest.param(replace(HANG, drill="hang"), {}, None, id="drill"),
-        pytest.param(replace(SEGFAULT, cause=Cause.NODE_LOST, rank=None), {}, None, id="lost node"),
-        pytest.param(replace(SEGFAULT, cause=Cause.AGENT_LOST, rank=None), {}, None, id="lost agent"),
+        pytest.param(replace(SEGFAULT, cause=FailureCause.NODE_LOST, rank=None), {}, None, id="lost node"),
+        pytest.param(replace(SEGFAULT, cause=FailureCause.AGENT_LOST, rank=None), {}, None, id="lost agent"),
     ],
 )
-def test_which_crashes_run_again(verdict: Verdict, facts: dict[str, Any], rerun_step: int | None) -> None:
-    assert crash(group(Stage.TRAINING), verdict, 40, **facts).history.failures[-1].rerun_step == rerun_step
+def test_which_crashes_run_again(verdict: FailureVerdict, facts: dict[str, Any], rerun_step: int | None) -> None:
+    assert crash(group(CoordinatorState.TRAINING), verdict, 40, **facts).history.failures[-1].rerun_step == rerun_step
 
 
 @pytest.mark.parametrize(
@@ -148,7 +152,7 @@ def test_which_crashes_run_again(verdict: Verdict, facts: dict[str, Any], rerun_
     ],
 )
 def test_a_skipped_crash_warns_if_it_recurs(steps_and_starts: list[tuple[int, int | None]], warnings: int) -> None:
-    after = group(Stage.TRAINING)
+    after = group(CoordinatorState.TRAINING)
     for step, start in steps_and_starts:
         after = crash(after, SEGFAULT, step)
         after = after if start is None else train_past(after, step, start)
@@ -158,10 +162,10 @@ def test_a_skipped_crash_warns_if_it_recurs(steps_and_starts: list[tuple[int, in
 @pytest.mark.parametrize("signal", [9, 11])
 @pytest.mark.parametrize(("start", "warnings"), [(39, 0), (40, 1)])
 def test_an_interrupted_rerun_warns_only_if_no_other_follows(signal: int, start: int, warnings: int) -> None:
-    before = crash(group(Stage.TRAINING, restore=REPEAT, training=False), SEGFAULT, 40)
+    before = crash(group(CoordinatorState.TRAINING, restore=REPEAT, training=False), SEGFAULT, 40)
     facts: dict[str, Any] = {"step": None, "restored": 39, "restored_at": NOW}
     after = decide_group(before, ranks_seen(rank(0, **facts), rank(1, signal=signal, ended_at=NOW, **facts)), NOW).group
-    assert after.stage is Stage.STOPPING
+    assert after.stage is CoordinatorState.STOPPING
     assert count_warnings(train_past(after, 40, start)) == warnings
 
 
@@ -170,17 +174,17 @@ def test_an_interrupted_rerun_warns_only_if_no_other_follows(signal: int, start:
     [(HANG, [39, 40]), (SEGFAULT, [39, 40]), (replace(SEGFAULT, signal=9), [39, 39])],
     ids=["hang", "segfault", "kills say nothing"],
 )
-def test_a_rerun_that_fails_twice_before_its_step_gives_way_to_the_newest_state(verdict: Verdict, starts: list[int]) -> None:
+def test_a_rerun_that_fails_twice_before_its_step_gives_way_to_the_newest_state(verdict: FailureVerdict, starts: list[int]) -> None:
     proven = (SketchHeader(39, 40, GENERATION, 2, 60.0, Verification.EXACT),)
     seen = look(*(status(i, holdings=(held(i, 39), held(i, 40)), sketches=proven) for i in (0, 1)))
-    after = crash(group(Stage.LOCATING, restore=REPEAT, recovery=recovery(), generation=GENERATION - 1), SEGFAULT, 40)
+    after = crash(group(CoordinatorState.LOCATING, restore=REPEAT, recovery=recovery(), generation=GENERATION - 1), SEGFAULT, 40)
     for start in starts:
         after = crash(after, verdict, 40, step=None, restored=39)
         assert decide_group(after.with_history(not_before=NOW), seen, NOW).group.restore.step == start
 
 
 def test_a_rerun_that_raises_in_the_code_that_crashed_warns() -> None:
-    before = crash(group(Stage.TRAINING, restore=REPEAT, training=False, recovery=recovery()), SEGFAULT, 40)
+    before = crash(group(CoordinatorState.TRAINING, restore=REPEAT, training=False, recovery=recovery()), SEGFAULT, 40)
     seen = ranks_seen(rank(0, restored=39), replace(RAISED, restored=39, error=error("FileExistsError", "half of an export")))
     decision = decide_group(before, seen, NOW)
     assert decision.reason == "RepeatAbandoned"

@@ -10,11 +10,11 @@ import pytest
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
 from tests.workers.make import GENERATION, NOW, RAISED, committed, group, held, look, rank, ranks_seen, recovery, spec, status
-from workers.contract.agent_messages import CheckpointFound, MergedVerdict, RestoreOrder
+from workers.contract.agent_messages import CatalogEntry, MergedVerdict, RestoreOrder
 from workers.contract.messages import ResumeResult
 from workers.policy.integrity.verification import VERDICT_S, begin_resume
-from workers.policy.model.checkpoint_actions import CheckpointState, RequestCheckpoint, SaveCheckpoint, Saved, Unpin
-from workers.policy.model.group import KEPT_RECORDS, Decision, Group, Stage
+from workers.policy.model.checkpoint_actions import CheckpointSaved, CheckpointState, RequestCheckpoint, SaveCheckpoint, UnpinSnapshots
+from workers.policy.model.group import KEPT_RECORDS, CoordinatorState, Group, GroupDecision
 from workers.policy.model.group_state import EndRequest, VerificationState
 from workers.policy.restart import decide_group
 
@@ -30,7 +30,7 @@ def judged(*verdicts: Verification | None) -> VerificationState:
     return VerificationState(tuple(ResumeResult(GENERATION, verdict, "Why", 1) for verdict in verdicts))
 
 
-def locate(before: Group, *sketches: SketchHeader) -> Decision:
+def locate(before: Group, *sketches: SketchHeader) -> GroupDecision:
     slots = ((30, 38, 39, 40), (30, 39, 40))
     agents = (status(i, holdings=tuple(held(i, step) for step in steps), sketches=sketches) for i, steps in enumerate(slots))
     return decide_group(before, look(*agents), NOW)
@@ -56,27 +56,27 @@ CHOICES = {
 
 @pytest.mark.parametrize(("sketches", "changes", "expected"), CHOICES.values(), ids=CHOICES)
 def test_the_restored_and_the_held_step(sketches: list[SketchHeader], changes: dict[str, Any], expected: tuple[int, int | None]) -> None:
-    (launch,) = locate(group(Stage.LOCATING, **changes), *sketches).actions
+    (launch,) = locate(group(CoordinatorState.LOCATING, **changes), *sketches).actions
     assert (launch.restore.step, launch.restore.held_step, launch.await_step) == (*expected, 41)
 
 
 @pytest.mark.parametrize(("step", "is_known", "is_free"), [(None, True, True), (40, False, True), (40, True, False), (41, False, False)])
 def test_an_error_that_the_repeat_may_have_caused_costs_no_budget(step: int | None, is_known: bool, is_free: bool) -> None:
     seen = ranks_seen(rank(0), replace(RAISED, step=step))
-    failures = decide_group(group(Stage.TRAINING), seen, NOW).group.history.failures if is_known else ()
-    decision = decide_group(group(Stage.TRAINING, restore=REPEAT, failures=failures), seen, NOW)
+    failures = decide_group(group(CoordinatorState.TRAINING), seen, NOW).group.history.failures if is_known else ()
+    decision = decide_group(group(CoordinatorState.TRAINING, restore=REPEAT, failures=failures), seen, NOW)
     assert (decision.reason == "RepeatAbandoned", decision.group.result.outcome is None) == (is_free, is_free)
 
 
-def judge(*answers: tuple[Verification, int | None] | None, trained_s: float = 1.0) -> Decision:
+def judge(*answers: tuple[Verification, int | None] | None, trained_s: float = 1.0) -> GroupDecision:
     agents = []
     for i, answer in enumerate(answers):
         verdict = answer and MergedVerdict(StepVerdict(GENERATION, *answer, "Why"), i, 1, int(answer[1] is not None))
         agents.append(status(i, rank(i, step=45, new_step_at=NOW - trained_s), verdict=verdict, pinned={i: 40}))
-    return decide_group(begin_resume(group(Stage.TRAINING, restore=REPEAT, recovery=recovery()), REPEAT), look(*agents), NOW)
+    return decide_group(begin_resume(group(CoordinatorState.TRAINING, restore=REPEAT, recovery=recovery()), REPEAT), look(*agents), NOW)
 
 
-RELEASE, SAVE = (Unpin((40,)),), (SaveCheckpoint(GENERATION, 40),)
+RELEASE, SAVE = (UnpinSnapshots((40,)),), (SaveCheckpoint(GENERATION, 40),)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_ranks_that_never_answer_do_not_block_checkpoints() -> None:
 )
 def test_a_job_succeeds_only_with_its_newest_state(step: int | None, verdict: Verification | None, restarts: bool, warns: bool) -> None:
     seen = ranks_seen(*(rank(i, step=step, first_step_at=step and NOW, exit_code=0, ended_at=NOW) for i in (0, 1)))
-    decision = decide_group(group(Stage.TRAINING, restore=replace(REPEAT, step=30), verification=judged(verdict)), seen, NOW)
+    decision = decide_group(group(CoordinatorState.TRAINING, restore=replace(REPEAT, step=30), verification=judged(verdict)), seen, NOW)
     assert (decision.reason == "RepeatAbandoned") == restarts
     assert any(event.reason == "WorkSkipped" for event in decision.group.log.events) == warns
 
@@ -121,22 +121,24 @@ def test_a_job_succeeds_only_with_its_newest_state(step: int | None, verdict: Ve
 @pytest.mark.parametrize(("step", "restored_at", "warnings"), [(None, None, 0), (None, NOW, 1), (40, NOW, 0)])
 def test_a_kill_during_the_repeat_warns_once(step: int | None, restored_at: float | None, warnings: int) -> None:
     seen = ranks_seen(*(rank(i, step=step, restored_at=restored_at, signal=9, ended_at=NOW) for i in (0, 1)))
-    stopping = decide_group(group(Stage.TRAINING, restore=REPEAT), seen, NOW).group
+    stopping = decide_group(group(CoordinatorState.TRAINING, restore=REPEAT), seen, NOW).group
     assert [event.reason for event in decide_group(stopping, seen, NOW).group.log.events].count("WorkSkipped") == warnings
 
 
 @pytest.mark.parametrize(("verdict", "source"), [(DIFFERS, Source.STORAGE), (None, Source.STORAGE), (EXACT, Source.MEMORY)])
 def test_a_repeated_step_replaces_its_checkpoint_only_if_it_has_passed(verdict: Verification | None, source: Source) -> None:
-    found = CheckpointFound("newest", 40, world_size=2)
+    found = CatalogEntry("newest", 40, world_size=2)
     seen = look(*(status(i, holdings=(held(i, 40),)) for i in (0, 1)), catalog=(found,))
-    restore = decide_group(group(Stage.LOCATING, bypassed=found, verification=judged(verdict)), seen, NOW).group.restore
+    restore = decide_group(group(CoordinatorState.LOCATING, bypassed=found, verification=judged(verdict)), seen, NOW).group.restore
     assert (restore.source, restore.step) == (source, 40)
 
 
 @pytest.mark.parametrize(("step", "saved", "asks"), [(42, 40, False), (43, 40, True), (43, 41, False)])
 def test_a_checkpoint_that_fell_due_during_the_hold_is_made_up_once(step: int, saved: int, asks: bool) -> None:
     state = CheckpointState(read_back=committed(saved).url)
-    before = group(Stage.TRAINING, given=spec(every_steps=41), restore=REPEAT, checkpoints=(committed(saved),), checkpointing=state)
+    before = group(
+        CoordinatorState.TRAINING, given=spec(every_steps=41), restore=REPEAT, checkpoints=(committed(saved),), checkpointing=state
+    )
     decision = decide_group(before, ranks_seen(rank(0, step=step), rank(1, step=step)), NOW)
     assert any(isinstance(action, RequestCheckpoint) for action in decision.actions) == asks
     assert not asks or not decide_group(decision.group, ranks_seen(rank(0, step=60), rank(1, step=60)), NOW).actions
@@ -144,12 +146,12 @@ def test_a_checkpoint_that_fell_due_during_the_hold_is_made_up_once(step: int, s
 
 @pytest.mark.parametrize("saved", [30, 40])
 def test_a_suspend_frees_the_slot_of_the_kept_step_once_that_is_saved(saved: int) -> None:
-    before = group(Stage.ENDING, restore=REPEAT, end=EndRequest(NOW, 30), checkpoints=(committed(saved),))
+    before = group(CoordinatorState.ENDING, restore=REPEAT, end=EndRequest(NOW, 30), checkpoints=(committed(saved),))
     seen = look(*(status(i, rank(i, step=45), pinned={i: 40}) for i in (0, 1)))
-    assert (Unpin((40,)) in decide_group(before.with_verification(differing_step=40), seen, NOW).actions) == (saved == 40)
+    assert (UnpinSnapshots((40,)) in decide_group(before.with_verification(differing_step=40), seen, NOW).actions) == (saved == 40)
 
 
 def test_the_kept_step_outlives_its_record() -> None:
-    results = tuple(Saved(committed(step)) for step in range(40, 41 + KEPT_RECORDS))
+    results = tuple(CheckpointSaved(committed(step)) for step in range(40, 41 + KEPT_RECORDS))
     after = decide_group(judge((DIFFERS, 40), None).group, ranks_seen(rank(0), rank(1), results=results), NOW).group
     assert (after.stored.kept_step, after.step_to_keep) == (40, None)

@@ -11,13 +11,13 @@ from keepstep.protocol.protection import NEVER_RESTORES
 from tests.workers.make import NOTHING, NOW, group, rank, spec
 from workers.contract.messages import CheckpointRecord, Failure, FailureClass
 from workers.contract.protection import StartHistory, StartKind
-from workers.policy.checkpoints.schedule import interval
+from workers.policy.checkpoints.schedule import checkpoint_interval_s
 from workers.policy.diagnosis.protection import DECLARED
-from workers.policy.diagnosis.verdict import Verdict
-from workers.policy.integrity.rollback import abandon, begin_repeat
-from workers.policy.model.causes import Cause
-from workers.policy.model.group import Group, Stage, new_group
-from workers.policy.recovery.budget import KEPT_FAILURES, OUT_OF_MEMORY_BUDGET, TABLE, back_off, charge
+from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.integrity.rollback import abandon_states, begin_repeat
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.group import CoordinatorState, Group, new_group
+from workers.policy.recovery.budget import KEPT_FAILURES, OUT_OF_MEMORY_BUDGET, TABLE, backoff_s, charge_failure
 
 USER, MEMORY, DISK, INFRASTRUCTURE, UNKNOWN = (
     FailureClass.USER,
@@ -29,17 +29,17 @@ USER, MEMORY, DISK, INFRASTRUCTURE, UNKNOWN = (
 LARGE = {"max_user_errors": 99, "max_infrastructure": 99}
 
 
-def verdict(kind: FailureClass, signature: str = "now") -> Verdict:
-    return Verdict(kind, Cause.SIGNAL, 1, "rank 1 did it", signature, NOW)
+def verdict(kind: FailureClass, signature: str = "now") -> FailureVerdict:
+    return FailureVerdict(kind, FailureCause.SIGNAL, 1, "rank 1 did it", signature, NOW)
 
 
 def past(kind: FailureClass, times: int, signature: str | None = None, step: int | None = None, ago: float = 60) -> tuple[Failure, ...]:
     """Return earlier failures. By default, each has a different place, and the job has made no step since."""
-    return tuple(Failure(NOW - ago, kind, Cause.SIGNAL, signature or f"past {i}", step if signature else 40) for i in range(times))
+    return tuple(Failure(NOW - ago, kind, FailureCause.SIGNAL, signature or f"past {i}", step if signature else 40) for i in range(times))
 
 
 def training(failures: tuple[Failure, ...] = (), reports_steps: bool = True, **changes: Any) -> Group:
-    return group(Stage.TRAINING, given=spec(**changes), failures=failures, reports_steps=reports_steps)
+    return group(CoordinatorState.TRAINING, given=spec(**changes), failures=failures, reports_steps=reports_steps)
 
 
 @pytest.mark.parametrize(
@@ -65,9 +65,9 @@ def training(failures: tuple[Failure, ...] = (), reports_steps: bool = True, **c
     ],
 )
 def test_budgets(kind: FailureClass, before: tuple[Failure, ...], limits: dict[str, int], reason: str | None) -> None:
-    after, stop = charge(training(before, **limits), NOW, verdict(kind))
+    after, stop = charge_failure(training(before, **limits), NOW, verdict(kind))
     assert (stop and stop[0]) == reason
-    assert after.history.failures[-1] == Failure(NOW, kind, Cause.SIGNAL, "now", 40)
+    assert after.history.failures[-1] == Failure(NOW, kind, FailureCause.SIGNAL, "now", 40)
 
 
 @pytest.mark.parametrize(
@@ -93,9 +93,9 @@ def test_every_class_has_its_row() -> None:
 
 @pytest.mark.parametrize(("kind", "limit"), [(USER, 2), (MEMORY, 2), (DISK, 2), (UNKNOWN, 3), (INFRASTRUCTURE, 6)])
 def test_the_same_failure_without_a_step_gained(kind: FailureClass, limit: int) -> None:
-    _, stop = charge(training(past(kind, limit - 2, "now", 40), **LARGE), NOW, verdict(kind))
+    _, stop = charge_failure(training(past(kind, limit - 2, "now", 40), **LARGE), NOW, verdict(kind))
     assert stop is None
-    _, stop = charge(training(past(kind, limit - 1, "now", 40), **LARGE), NOW, verdict(kind))
+    _, stop = charge_failure(training(past(kind, limit - 1, "now", 40), **LARGE), NOW, verdict(kind))
     assert stop is not None
     assert stop[0] == "NoProgress"
     assert stop[1].startswith(f"the same failure occurred {limit} times in a row without a new step")
@@ -110,20 +110,20 @@ def test_the_same_failure_without_a_step_gained(kind: FailureClass, limit: int) 
 )
 def test_the_final_message_gives_advice(kind: FailureClass, advice: str) -> None:
     for before in (past(kind, 1, "now", 40), past(kind, 3)):
-        _, stop = charge(training(before), NOW, verdict(kind))
+        _, stop = charge_failure(training(before), NOW, verdict(kind))
         assert stop is not None
         assert advice in stop[1]
 
 
 def test_a_hang_of_a_script_without_steps_that_comes_again_at_its_place_ends_the_job() -> None:
-    hang = replace(verdict(UNKNOWN), cause=Cause.HANG)
-    assert charge(training(past(UNKNOWN, 1, "now", None), reports_steps=False), NOW, hang)[1] is None
-    assert charge(training(past(UNKNOWN, 2, "now", None), reports_steps=False), NOW, hang)[1] is not None
+    hang = replace(verdict(UNKNOWN), cause=FailureCause.HANG)
+    assert charge_failure(training(past(UNKNOWN, 1, "now", None), reports_steps=False), NOW, hang)[1] is None
+    assert charge_failure(training(past(UNKNOWN, 2, "now", None), reports_steps=False), NOW, hang)[1] is not None
 
 
 @pytest.mark.parametrize(("same", "seconds"), [(1, 0), (2, 1), (3, 2), (4, 4), (5, 8), (8, 60), (99, 60)])
 def test_back_off_grows_up_to_its_limit(same: int, seconds: float) -> None:
-    assert back_off(same) == seconds
+    assert backoff_s(same) == seconds
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,9 @@ def test_back_off_grows_up_to_its_limit(same: int, seconds: float) -> None:
 def test_back_off_needs_a_repeat_that_gained_nothing(reports_steps: bool, ago: float, waits: float) -> None:
     """A script that reports no steps is taken to have gained some when it ran for a while."""
     step = 40 if reports_steps else None
-    after, _ = charge(training(past(INFRASTRUCTURE, 1, "now", step, ago), reports_steps=reports_steps), NOW, verdict(INFRASTRUCTURE))
+    after, _ = charge_failure(
+        training(past(INFRASTRUCTURE, 1, "now", step, ago), reports_steps=reports_steps), NOW, verdict(INFRASTRUCTURE)
+    )
     assert after.history.not_before == NOW + waits
 
 
@@ -154,7 +156,7 @@ def test_a_script_without_steps_is_not_held_back_for_what_others_did(
     kind: FailureClass, facts: dict[str, Any], reports_steps: bool, waits: float
 ) -> None:
     before = past(kind, 2, "now", 40 if reports_steps else None, ago=5)
-    after, _ = charge(training(before, reports_steps=reports_steps, **LARGE), NOW, replace(verdict(kind), **facts))
+    after, _ = charge_failure(training(before, reports_steps=reports_steps, **LARGE), NOW, replace(verdict(kind), **facts))
     assert after.history.not_before == NOW + waits
 
 
@@ -170,7 +172,7 @@ def test_a_script_without_steps_is_not_held_back_for_what_others_did(
     ],
 )
 def test_progress_is_kept_up(before: tuple[Failure, ...]) -> None:
-    assert charge(training(before, **LARGE), NOW, verdict(INFRASTRUCTURE))[1] is None
+    assert charge_failure(training(before, **LARGE), NOW, verdict(INFRASTRUCTURE))[1] is None
 
 
 @pytest.mark.parametrize(
@@ -179,55 +181,55 @@ def test_progress_is_kept_up(before: tuple[Failure, ...]) -> None:
 )
 def test_a_script_without_steps_is_only_held_to_its_budget(kind: FailureClass, before: int, reason: str | None) -> None:
     """Here a missing step does not prove a lack of progress. A repeated user error at the same place does."""
-    _, stop = charge(training(past(kind, before, "now", None), reports_steps=False, **LARGE), NOW, verdict(kind))
+    _, stop = charge_failure(training(past(kind, before, "now", None), reports_steps=False, **LARGE), NOW, verdict(kind))
     assert (stop and stop[0]) == reason
 
 
 def test_the_step_of_a_script_without_steps_is_not_known() -> None:
-    after, _ = charge(training(reports_steps=False, **LARGE), NOW, verdict(INFRASTRUCTURE))
+    after, _ = charge_failure(training(reports_steps=False, **LARGE), NOW, verdict(INFRASTRUCTURE))
     assert after.history.failures[-1].step is None
 
 
 def test_failures_outside_of_the_window_are_forgotten() -> None:
     before = past(INFRASTRUCTURE, 2, ago=90_000) + past(INFRASTRUCTURE, 1)
-    after, _ = charge(training(before), NOW, verdict(INFRASTRUCTURE))
+    after, _ = charge_failure(training(before), NOW, verdict(INFRASTRUCTURE))
     assert [f.at for f in after.history.failures] == [NOW - 60, NOW]
 
 
 def test_failures_of_earlier_attempts_count() -> None:
     fresh = new_group(spec(prior_failures=past(INFRASTRUCTURE, 20), prior_best_step=40), NOW)
-    after, stop = charge(fresh, NOW, verdict(INFRASTRUCTURE))
+    after, stop = charge_failure(fresh, NOW, verdict(INFRASTRUCTURE))
     assert len(after.history.failures) == 21
     assert stop == ("BudgetSpent", "the budget of 20 restarts without a new step is spent", "LOST")
 
 
 def test_the_message_of_a_user_error_names_the_limit() -> None:
-    assert charge(training(), NOW, verdict(USER))[1] == ("UserError", "", "FAILED")
+    assert charge_failure(training(), NOW, verdict(USER))[1] == ("UserError", "", "FAILED")
 
 
 @pytest.mark.parametrize(("drill", "factor"), [("kill", 1), (None, 0.5**0.5)])
 def test_only_real_failures_shorten_the_checkpoint_interval(drill: str | None, factor: float) -> None:
     given = replace(spec(), checkpoint=replace(spec().checkpoint, every_seconds="auto"))
     saved = CheckpointRecord("job-x", 1, 0, 10, "/step-10", 1, 1, 2, NOW, write_seconds=2)
-    before = group(Stage.TRAINING, given=given, checkpoints=(saved,))
-    after, _ = charge(before, NOW, replace(verdict(INFRASTRUCTURE), drill=drill))
-    assert interval(after, NOW) == pytest.approx(factor * interval(before, NOW))
+    before = group(CoordinatorState.TRAINING, given=given, checkpoints=(saved,))
+    after, _ = charge_failure(before, NOW, replace(verdict(INFRASTRUCTURE), drill=drill))
+    assert checkpoint_interval_s(after, NOW) == pytest.approx(factor * checkpoint_interval_s(before, NOW))
 
 
 @pytest.mark.parametrize(("second_end", "stops"), [("a", True), ("b", False)])
 def test_long_signatures_take_little_room_and_stay_distinct(second_end: str, stops: bool) -> None:
     start = "x" * 20_000
-    charged, _ = charge(training(**LARGE), NOW, verdict(USER, start + "a"))
-    charged, stop_reason = charge(charged, NOW, verdict(USER, start + second_end))
+    charged, _ = charge_failure(training(**LARGE), NOW, verdict(USER, start + "a"))
+    charged, stop_reason = charge_failure(charged, NOW, verdict(USER, start + second_end))
     assert (stop_reason is not None) == stops
     assert len(repr(charged.history.failures)) < 1000
 
 
-def follow(before: Group, failure: Verdict, steps: list[int]) -> str:
+def follow(before: Group, failure: FailureVerdict, steps: list[int]) -> str:
     """Fail at each step. Return a letter for each failure: restart, Lost or Failed."""
     letters = ""
     for step in steps:
-        before, stop = charge(before.with_progress(best_step=step, counted_step=step), NOW, failure)
+        before, stop = charge_failure(before.with_progress(best_step=step, counted_step=step), NOW, failure)
         letters += stop.outcome[0] if stop else "r"
     return letters
 
@@ -237,17 +239,17 @@ def follow(before: Group, failure: Verdict, steps: list[int]) -> str:
     [
         pytest.param(INFRASTRUCTURE, {}, list(range(1, 60)), "r" * 59, id="kills with progress"),
         pytest.param(MEMORY, {}, [*range(1, 9), 8], "r" * 8 + "F", id="a leak, until it allows no step"),
-        pytest.param(DISK, {"cause": Cause.DISK_FULL}, [5] * 30 + [6], "r" + "L" * 29 + "r", id="a full disk"),
-        pytest.param(INFRASTRUCTURE, {"cause": Cause.CANNOT_START}, [5] * 30, "r" * 5 + "L" * 25, id="no storage"),
+        pytest.param(DISK, {"cause": FailureCause.DISK_FULL}, [5] * 30 + [6], "r" + "L" * 29 + "r", id="a full disk"),
+        pytest.param(INFRASTRUCTURE, {"cause": FailureCause.CANNOT_START}, [5] * 30, "r" * 5 + "L" * 25, id="no storage"),
         pytest.param(INFRASTRUCTURE, {"drill": "kill"}, [5] * 30, "r" * 5 + "L" * 25, id="drills"),
         pytest.param(INFRASTRUCTURE, {"signal": 11}, [5] * 7, "rrrrrLF", id="a segfault in two attempts"),
         pytest.param(INFRASTRUCTURE, {"signal": 9}, [5] * 30, "r" * 5 + "L" * 25, id="kills from outside"),
-        pytest.param(USER, {"cause": Cause.EXCEPTION}, [1, 2, 3], "rrF", id="a typo after run.step"),
-        pytest.param(UNKNOWN, {"cause": Cause.HANG}, [5] * 4, "rrLF", id="a hang in two attempts"),
-        pytest.param(USER, {"cause": Cause.EXCEPTION}, [5, 6, 9, 9], "rrrF", id="an error that returns"),
-        pytest.param(USER, {"cause": Cause.EXIT_CODE}, [5, 5], "rF", id="an exit code"),
-        pytest.param(USER, {"cause": Cause.EXCEPTION}, [0], "F", id="a typo at the start"),
-        pytest.param(USER, {"cause": Cause.INCOMPLETE}, [5], "F", id="a known error"),
+        pytest.param(USER, {"cause": FailureCause.EXCEPTION}, [1, 2, 3], "rrF", id="a typo after run.step"),
+        pytest.param(UNKNOWN, {"cause": FailureCause.HANG}, [5] * 4, "rrLF", id="a hang in two attempts"),
+        pytest.param(USER, {"cause": FailureCause.EXCEPTION}, [5, 6, 9, 9], "rrrF", id="an error that returns"),
+        pytest.param(USER, {"cause": FailureCause.EXIT_CODE}, [5, 5], "rF", id="an exit code"),
+        pytest.param(USER, {"cause": FailureCause.EXCEPTION}, [0], "F", id="a typo at the start"),
+        pytest.param(USER, {"cause": FailureCause.INCOMPLETE}, [5], "F", id="a known error"),
     ],
 )
 def test_what_follows_with_default_settings(kind: FailureClass, facts: dict[str, Any], steps: list[int], expected: str) -> None:
@@ -280,30 +282,30 @@ def test_a_leak_ends_a_script_that_starts_over() -> None:
 )
 def test_only_a_job_that_resumes_gets_another_try(report: Any, start: StartKind, expected: str) -> None:
     before = training(max_user_errors="auto").with_protection(report=report, starts=StartHistory(kind=start))
-    assert follow(before, replace(verdict(USER), cause=Cause.EXCEPTION), [5]) == expected
+    assert follow(before, replace(verdict(USER), cause=FailureCause.EXCEPTION), [5]) == expected
 
 
 @pytest.mark.parametrize(("kind", "gain", "kept"), [(INFRASTRUCTURE, 1, KEPT_FAILURES), (INFRASTRUCTURE, 0, 401), (USER, 1, 401)])
 def test_a_large_budget_keeps_only_the_failures_that_it_may_count(kind: FailureClass, gain: int, kept: int) -> None:
     failures = tuple(replace(failure, step=1 + gain * number) for number, failure in enumerate(past(kind, 400)))
     before = training(failures, max_infrastructure=1000, max_user_errors=1000).with_progress(best_step=failures[-1].step)
-    assert len(charge(before, NOW, verdict(kind))[0].history.failures) == kept
+    assert len(charge_failure(before, NOW, verdict(kind))[0].history.failures) == kept
 
 
 def test_a_flood_of_failures_is_bounded_and_refills_no_other_budget() -> None:
-    after, _ = charge(training(past(USER, 1) + past(INFRASTRUCTURE, 500)), NOW, verdict(INFRASTRUCTURE))
+    after, _ = charge_failure(training(past(USER, 1) + past(INFRASTRUCTURE, 500)), NOW, verdict(INFRASTRUCTURE))
     assert [f.kind for f in after.history.failures] == [USER] + [INFRASTRUCTURE] * (20 + KEPT_FAILURES)
 
 
 def test_the_steps_after_a_rollback_earn_another_try() -> None:
-    error = replace(verdict(USER), cause=Cause.EXCEPTION)
-    once, _ = charge(training(max_user_errors="auto"), NOW, error)
-    assert follow(begin_repeat(abandon(once, Cause.NON_FINITE, 0, 50), NOTHING, NOW), error, [20, 20]) == "rF"
+    error = replace(verdict(USER), cause=FailureCause.EXCEPTION)
+    once, _ = charge_failure(training(max_user_errors="auto"), NOW, error)
+    assert follow(begin_repeat(abandon_states(once, FailureCause.NON_FINITE, 0, 50), NOTHING, NOW), error, [20, 20]) == "rF"
 
 
-@pytest.mark.parametrize(("cause", "expected"), [(Cause.EXCEPTION, "rF"), (Cause.EXIT_CODE, "FF")])
-def test_another_exception_at_the_same_step_earns_a_last_try(cause: Cause, expected: str) -> None:
-    once, _ = charge(training(max_user_errors="auto"), NOW, replace(verdict(USER, "first"), cause=cause))
+@pytest.mark.parametrize(("cause", "expected"), [(FailureCause.EXCEPTION, "rF"), (FailureCause.EXIT_CODE, "FF")])
+def test_another_exception_at_the_same_step_earns_a_last_try(cause: FailureCause, expected: str) -> None:
+    once, _ = charge_failure(training(max_user_errors="auto"), NOW, replace(verdict(USER, "first"), cause=cause))
     assert follow(once, replace(verdict(USER, "second"), cause=cause), [40, 40]) == expected
 
 
@@ -311,5 +313,5 @@ def test_another_exception_at_the_same_step_earns_a_last_try(cause: Cause, expec
 def test_excused_failures_do_not_count_against_the_script(signal: int, facts: dict[str, Any]) -> None:
     before = replace(training(), ranks=(rank(1, **facts),))
     for _ in range(30):
-        before, _ = charge(before, NOW, replace(verdict(INFRASTRUCTURE), signal=signal))
+        before, _ = charge_failure(before, NOW, replace(verdict(INFRASTRUCTURE), signal=signal))
     assert follow(replace(before, ranks=()), replace(verdict(INFRASTRUCTURE), signal=11), [40] * 7) == "LLLLLLF"

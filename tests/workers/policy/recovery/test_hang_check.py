@@ -8,20 +8,20 @@ import pytest
 
 from tests.workers.make import GENERATION, NOW, STOP, TRAINS, change_group, look, rank, ranks_seen, spec, status
 from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
-from workers.contract.agent_messages import RankStacks, WaitsFor
+from workers.contract.agent_messages import KernelWait, RankStacks
 from workers.policy.model.actions import TakeStacks
-from workers.policy.model.group import REPEAT_S, Group, Stage
-from workers.policy.model.observation import Observation
+from workers.policy.model.group import REPEAT_S, CoordinatorState, Group
+from workers.policy.model.observation import GroupObservation
 from workers.policy.recovery.hang_check import AGAIN_S, LOST_S, STACKS_S
 from workers.policy.restart import decide_group
 
 STUCK = (still(0, REDUCE), still(1, ON_A_LOCK))
-WORKS = (still(0, REDUCE), still(1, SLEEPS, WaitsFor.SOMETHING))
+WORKS = (still(0, REDUCE), still(1, SLEEPS, KernelWait.SOMETHING))
 OTHERS = (still(0, REDUCE), still(1, BARRIER))
 ASKED = TRAINS.with_generation(stacks_asked_at=NOW - 3)
 
 
-def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12.0) -> Observation:
+def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12.0) -> GroupObservation:
     """Two ranks without a step for ``age`` seconds. ``answers``: the stack request that each node has answered."""
     ranks = (rank(0, step_at=NOW - age, started_at=NOW - 999), rank(1, step=39, step_at=NOW - age, started_at=NOW - 999))
     return look(*(status(n, ranks[n], stacks_of=asked, stacks=(stacks[n],) if asked else ()) for n, asked in enumerate(answers)))
@@ -81,7 +81,7 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
         ),
     ],
 )
-def test_from_silence_to_a_verdict(before: Group, seen: Observation, actions: object, reason: str, look_again_in: float) -> None:
+def test_from_silence_to_a_verdict(before: Group, seen: GroupObservation, actions: object, reason: str, look_again_in: float) -> None:
     decision = decide_group(before, seen, NOW)
     assert (decision.actions, decision.reason) == (actions, reason)
     assert decision.look_again_at == pytest.approx(NOW + look_again_in)
@@ -108,7 +108,7 @@ def test_the_user_hears_once_of_each_place_that_takes_long() -> None:
 def test_a_group_that_makes_progress_is_not_ended_and_gets_a_new_stack_request_next_time() -> None:
     after = decide_group(ASKED, ranks_seen(rank(0), rank(1)), NOW)
     assert (after.group.stage, after.actions, after.reason, after.group.generation.stacks_asked_at) == (
-        Stage.TRAINING,
+        CoordinatorState.TRAINING,
         (),
         "Training",
         None,

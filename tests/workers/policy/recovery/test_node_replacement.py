@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import RankPhase
 from keepstep.reasons import COPIES_BLOCK, EventReason
 from tests.workers.make import (
@@ -27,35 +27,35 @@ from tests.workers.make import (
     spec,
     status,
 )
-from workers.contract.agent_messages import Copy, Link
+from workers.contract.agent_messages import BrokenLink, SnapshotCopy
 from workers.contract.messages import Grant, NodePlace
-from workers.policy.membership.active_nodes import SHORT_SHUN_S, SHUN_S, best_lineup, keep_roster, node_report
-from workers.policy.membership.lost_nodes import losses
-from workers.policy.model.actions import PauseRanks, Release
-from workers.policy.model.group import Group, Stage
-from workers.policy.model.group_state import EndRequest, Move
-from workers.policy.model.membership import Spare
-from workers.policy.model.observation import AgentSeen
+from workers.policy.membership.active_nodes import SHORT_SHUN_S, SHUN_S, build_node_report, choose_active_nodes, update_membership
+from workers.policy.membership.lost_nodes import find_lost_nodes
+from workers.policy.model.actions import PauseRanks, ReleaseNode
+from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group_state import EndRequest, PlannedMove
+from workers.policy.model.membership import SpareNode
+from workers.policy.model.observation import AgentObservation
 from workers.policy.restart import decide_group
 
 PLACES = [NodePlace(index, f"n{index}") for index in range(6)]
-INBOXES = [InboxAddress(f"10.0.0.{index}", 7000, "token") for index in range(2)]
-SPARE = AgentSeen(2, status(2))
-GONE = AgentSeen(1, status(1, rank(1)), NOW - 1, died=True, node_lost=True, ranks_ended_by=NOW)
+INBOXES = [PeerAddress(f"10.0.0.{index}", 7000, "token") for index in range(2)]
+SPARE = AgentObservation(2, status(2))
+GONE = AgentObservation(1, status(1, rank(1)), NOW - 1, died=True, node_lost=True, ranks_ended_by=NOW)
 
 
-def trained(stage: Stage, spares: tuple[int, ...] = (2,), roster: dict[str, Any] | None = None, **changes: Any) -> Group:
-    made = group(stage, started_at=NOW - 100, training=stage is Stage.TRAINING, **changes)
-    return made.with_roster(spares=tuple(Spare(PLACES[index], NOW - 5) for index in spares), next_index=6, **roster or {})
+def trained(stage: CoordinatorState, spares: tuple[int, ...] = (2,), roster: dict[str, Any] | None = None, **changes: Any) -> Group:
+    made = group(stage, started_at=NOW - 100, training=stage is CoordinatorState.TRAINING, **changes)
+    return made.with_membership(spares=tuple(SpareNode(PLACES[index], NOW - 5) for index in spares), next_index=6, **roster or {})
 
 
-def witness(silent_s: float, index: int = 0, **changes: Any) -> AgentSeen:
-    broken = (Link(INBOXES[1 - index], silent_s),)
-    return AgentSeen(index, status(index, inbox=INBOXES[index], broken_links=broken, **changes), heard_at=NOW)
+def witness(silent_s: float, index: int = 0, **changes: Any) -> AgentObservation:
+    broken = (BrokenLink(INBOXES[1 - index], silent_s),)
+    return AgentObservation(index, status(index, inbox=INBOXES[index], broken_links=broken, **changes), heard_at=NOW)
 
 
-def unheard(**changes: Any) -> AgentSeen:
-    return AgentSeen(1, status(1, rank(1), **{"inbox": INBOXES[1], "network_s": 2.5} | changes), heard_at=NOW - 3)
+def unheard(**changes: Any) -> AgentObservation:
+    return AgentObservation(1, status(1, rank(1), **{"inbox": INBOXES[1], "network_s": 2.5} | changes), heard_at=NOW - 3)
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,9 @@ def unheard(**changes: Any) -> AgentSeen:
     ],
 )
 def test_which_nodes_are_lost_and_whether_their_ranks_are_over(agents: tuple[Any, ...], over: dict[int, bool]) -> None:
-    assert {index: loss.ranks_ended for index, loss in losses(trained(Stage.STOPPING), look(*agents), NOW).items()} == over
+    assert {
+        index: loss.ranks_ended for index, loss in find_lost_nodes(trained(CoordinatorState.STOPPING), look(*agents), NOW).items()
+    } == over
 
 
 ELASTIC = {"elastic": True, "short_since": NOW - 10}
@@ -103,29 +105,29 @@ ELASTIC = {"elastic": True, "short_since": NOW - 10}
     ],
 )
 def test_the_best_lineup(size: int, roster: dict[str, Any], ready: tuple[int, ...], warming: tuple[int, ...], lineup: Any) -> None:
-    given = trained(Stage.REPLACING, (), roster, given=replace(spec(3, min_nodes=2), nodes=tuple(PLACES[:size])))
-    spares = tuple(Spare(PLACES[index], None if index in ready else NOW) for index in ready + warming)
-    assert best_lineup(given.with_roster(spares=spares), NOW) == (lineup and tuple(PLACES[index] for index in lineup))
+    given = trained(CoordinatorState.REPLACING, (), roster, given=replace(spec(3, min_nodes=2), nodes=tuple(PLACES[:size])))
+    spares = tuple(SpareNode(PLACES[index], None if index in ready else NOW) for index in ready + warming)
+    assert choose_active_nodes(given.with_membership(spares=spares), NOW) == (lineup and tuple(PLACES[index] for index in lineup))
 
 
 @pytest.mark.parametrize(
     ("spares", "agents", "waited_s", "expected"),
     [
-        ((2,), (status(0, rank(0)), GONE), 1, (Stage.REPLACING, STOP, "StoppingRanks")),
-        ((2,), (status(0), replace(GONE, ranks_ended_by=NOW + 1)), 1, (Stage.REPLACING, STOP, "StoppingRanks")),
-        ((2,), (status(0), GONE), 1, (Stage.STOPPING, (Release(PLACES[1]),), "LineupChanged")),
-        ((), (status(0), GONE), 899, (Stage.REPLACING, (), "WaitingForReplacement")),
-        ((), (status(0), GONE), 901, (Stage.SAVING, STOP, "NodeLost")),
-        ((), (replace(GONE, index=0), GONE), 1, (Stage.SAVING, STOP, "NodeLost")),
+        ((2,), (status(0, rank(0)), GONE), 1, (CoordinatorState.REPLACING, STOP, "StoppingRanks")),
+        ((2,), (status(0), replace(GONE, ranks_ended_by=NOW + 1)), 1, (CoordinatorState.REPLACING, STOP, "StoppingRanks")),
+        ((2,), (status(0), GONE), 1, (CoordinatorState.STOPPING, (ReleaseNode(PLACES[1]),), "LineupChanged")),
+        ((), (status(0), GONE), 899, (CoordinatorState.REPLACING, (), "WaitingForReplacement")),
+        ((), (status(0), GONE), 901, (CoordinatorState.SAVING, STOP, "NodeLost")),
+        ((), (replace(GONE, index=0), GONE), 1, (CoordinatorState.SAVING, STOP, "NodeLost")),
     ],
 )
 def test_replacing(spares: tuple[int, ...], agents: tuple[Any, ...], waited_s: float, expected: tuple[Any, ...]) -> None:
-    before = trained(Stage.REPLACING, spares, since=NOW - waited_s, recovery=recovery())
+    before = trained(CoordinatorState.REPLACING, spares, since=NOW - waited_s, recovery=recovery())
     assert short(decide_group(before, look(*agents, others=(SPARE,)), NOW)) == expected
 
 
 def test_a_kill_that_was_the_first_sign_of_a_lost_node_becomes_one_incident() -> None:
-    killed = decide_group(trained(Stage.TRAINING), look(status(0, rank(0)), status(1, ended(1, -9)), others=(SPARE,)), NOW).group
+    killed = decide_group(trained(CoordinatorState.TRAINING), look(status(0, rank(0)), status(1, ended(1, -9)), others=(SPARE,)), NOW).group
     after = decide_group(killed, look(status(0), GONE, others=(SPARE,)), NOW + 1).group
     assert [(i.cause, i.blamed_node, i.blamed_rank, i.action) for i in after.history.incidents] == [
         ("node_lost", "n1", None, "replace_node")
@@ -134,32 +136,32 @@ def test_a_kill_that_was_the_first_sign_of_a_lost_node_becomes_one_incident() ->
 
 
 def test_a_broken_link_between_responding_nodes_names_both_and_blames_none() -> None:
-    seen = look(witness(3, severed=Link(INBOXES[1], 2.6)), witness(3, 1))
-    failed = decide_group(trained(Stage.TRAINING, ()), seen, NOW).group
+    seen = look(witness(3, severed=BrokenLink(INBOXES[1], 2.6)), witness(3, 1))
+    failed = decide_group(trained(CoordinatorState.TRAINING, ()), seen, NOW).group
     (incident,) = failed.history.incidents
     assert (incident.cause, incident.blamed_node) == ("network", None)
     assert "node n0 at 10.0.0.0 cannot reach its neighbor at 10.0.0.1" in incident.message
     assert decide_group(failed, seen, NOW).reason == "WaitingForNetwork"
     apart = decide_group(failed, look(witness(10), witness(10, 1)), NOW).group
-    assert (apart.stage, apart.history.incidents) == (Stage.REPLACING, (incident,))
+    assert (apart.stage, apart.history.incidents) == (CoordinatorState.REPLACING, (incident,))
 
 
 def test_changed_data_on_a_replacement_ends_the_job_but_on_an_idle_spare_does_not() -> None:
-    spare = AgentSeen(2, status(2, ready=False, problem="'a.txt' is gone", input_changed=True))
-    end = decide_group(trained(Stage.REPLACING, recovery=recovery()), look(status(0), GONE, others=(spare,)), NOW).group
+    spare = AgentObservation(2, status(2, ready=False, problem="'a.txt' is gone", input_changed=True))
+    end = decide_group(trained(CoordinatorState.REPLACING, recovery=recovery()), look(status(0), GONE, others=(spare,)), NOW).group
     assert (end.result.reason, "'a.txt' is gone" in end.result.message) == ("UserError", True)
-    idle = decide_group(trained(Stage.TRAINING), look(status(0, rank(0)), status(1, rank(1)), others=(spare,)), NOW)
-    assert (idle.group.stage, said(idle)) == (Stage.TRAINING, ["NodesChanging"])
+    idle = decide_group(trained(CoordinatorState.TRAINING), look(status(0, rank(0)), status(1, rank(1)), others=(spare,)), NOW)
+    assert (idle.group.stage, said(idle)) == (CoordinatorState.TRAINING, ["NodesChanging"])
 
 
 def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None:
-    before = trained(Stage.REPLACING, recovery=recovery())
-    decision = decide_group(before, look(status(0), GONE, others=(AgentSeen(2, status(2, ready=False, problem="no torch")),)), NOW)
-    report = node_report(decision.group)
-    assert (decision.actions, said(decision)) == ((Release(PLACES[2]),), ["NodesChanging"])
+    before = trained(CoordinatorState.REPLACING, recovery=recovery())
+    decision = decide_group(before, look(status(0), GONE, others=(AgentObservation(2, status(2, ready=False, problem="no torch")),)), NOW)
+    report = build_node_report(decision.group)
+    assert (decision.actions, said(decision)) == ((ReleaseNode(PLACES[2]),), ["NodesChanging"])
     assert (report.missing, report.shunned, report.held) == (1, {"n2"}, {0, 1, 2})
     late = look(status(0), GONE, released=frozenset({2}), grant=Grant((PLACES[2],)))
-    assert node_report(decide_group(decision.group, late, NOW).group).held == {0, 1}
+    assert build_node_report(decide_group(decision.group, late, NOW).group).held == {0, 1}
 
 
 DRAIN = {"draining": frozenset({1})}
@@ -167,13 +169,18 @@ SICK = DRAIN | {"sick": {1: "GPU 0 stopped working (XID 79)"}}
 
 
 def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
-    asked = decide_group(trained(Stage.TRAINING, roster=DRAIN), look(status(0, rank(0)), status(1, rank(1)), others=(SPARE,)), NOW)
+    asked = decide_group(
+        trained(CoordinatorState.TRAINING, roster=DRAIN), look(status(0, rank(0)), status(1, rank(1)), others=(SPARE,)), NOW
+    )
     assert asked.actions == (PauseRanks(GENERATION, 42),)
     paused = [status(index, rank(index, phase=RankPhase.PAUSED, phase_at=NOW)) for index in (0, 1)]
     one = look(paused[0], status(1, rank(1)), others=(SPARE,))
-    assert [decide_group(asked.group, one, NOW + late).group.stage for late in (1, 31)] == [Stage.TRAINING, Stage.STOPPING]
+    assert [decide_group(asked.group, one, NOW + late).group.stage for late in (1, 31)] == [
+        CoordinatorState.TRAINING,
+        CoordinatorState.STOPPING,
+    ]
     evaluating = look(paused[0], status(1, rank(1, step=39)), others=(SPARE,))
-    assert decide_group(asked.group, evaluating, NOW + 300).group.stage is Stage.TRAINING
+    assert decide_group(asked.group, evaluating, NOW + 300).group.stage is CoordinatorState.TRAINING
     stopping = decide_group(asked.group, look(*paused, others=(SPARE,)), NOW)
     moved = decide_group(stopping.group, look(status(0), status(1), others=(SPARE,)), NOW)
     assert (moved.group.spec.lineup, moved.group.roster.leaving, moved.actions) == ((0, 2), (PLACES[1],), ())
@@ -181,56 +188,60 @@ def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
 
 
 def test_a_crash_on_a_sick_node_names_the_fault_once_the_node_is_replaced() -> None:
-    before = trained(Stage.REPLACING, roster=SICK, recovery=recovery(blamed_node="n1"))
+    before = trained(CoordinatorState.REPLACING, roster=SICK, recovery=recovery(blamed_node="n1"))
     (incident,) = decide_group(before, look(status(0), status(1), others=(SPARE,)), NOW).group.history.incidents
     assert incident.hint == "node n1 has a fault: GPU 0 stopped working (XID 79)"
 
 
 def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_not_a_success() -> None:
-    before = trained(Stage.TRAINING, roster=DRAIN, reports_steps=False)
+    before = trained(CoordinatorState.TRAINING, roster=DRAIN, reports_steps=False)
     asked = decide_group(before, look(status(0, silent(0)), status(1, silent(1)), others=(SPARE,)), NOW)
-    assert (asked.actions, asked.group.generation.move) == (TERMINATE, Move(NOW, None))
+    assert (asked.actions, asked.group.generation.move) == (TERMINATE, PlannedMove(NOW, None))
     exited = [status(index, ended(index, signaled_by_us=True), stopped=False) for index in (0, 1)]
-    assert short(decide_group(asked.group, look(*exited, others=(SPARE,)), NOW + 1)) == (Stage.STOPPING, STOP, "StoppingRanks")
+    assert short(decide_group(asked.group, look(*exited, others=(SPARE,)), NOW + 1)) == (CoordinatorState.STOPPING, STOP, "StoppingRanks")
 
 
 @pytest.mark.parametrize(
     ("roster", "blamed", "ago_s", "stage"),
     [
-        (SICK, "n1", 1, Stage.REPLACING),
-        (DRAIN, "n1", 1, Stage.LOCATING),
-        (SICK, "n0", 1, Stage.LOCATING),
-        (SICK, "n1", 901, Stage.LOCATING),
+        (SICK, "n1", 1, CoordinatorState.REPLACING),
+        (DRAIN, "n1", 1, CoordinatorState.LOCATING),
+        (SICK, "n0", 1, CoordinatorState.LOCATING),
+        (SICK, "n1", 901, CoordinatorState.LOCATING),
     ],
 )
-def test_ranks_do_not_restart_on_a_sick_node_that_failed(roster: dict[str, Any], blamed: str, ago_s: float, stage: Stage) -> None:
-    before = trained(Stage.STOPPING, (), roster, recovery=recovery(decided_at=NOW - ago_s, blamed_node=blamed))
+def test_ranks_do_not_restart_on_a_sick_node_that_failed(
+    roster: dict[str, Any], blamed: str, ago_s: float, stage: CoordinatorState
+) -> None:
+    before = trained(CoordinatorState.STOPPING, (), roster, recovery=recovery(decided_at=NOW - ago_s, blamed_node=blamed))
     assert decide_group(before, look(status(0), status(1)), NOW).group.stage is stage
 
 
-@pytest.mark.parametrize(("last_trained_size", "stage", "cause"), [(3, Stage.STOPPING, "cannot_resize"), (2, Stage.SAVING, "exception")])
-def test_an_error_right_after_a_resize_does_not_fail_the_job(last_trained_size: int, stage: Stage, cause: str) -> None:
+@pytest.mark.parametrize(
+    ("last_trained_size", "stage", "cause"), [(3, CoordinatorState.STOPPING, "cannot_resize"), (2, CoordinatorState.SAVING, "exception")]
+)
+def test_an_error_right_after_a_resize_does_not_fail_the_job(last_trained_size: int, stage: CoordinatorState, cause: str) -> None:
     shrunk = replace(spec(3, min_nodes=1), nodes=tuple(PLACES[:2]))
-    before = trained(Stage.TRAINING, (), {"elastic": True, "last_trained_size": last_trained_size}, given=shrunk)
+    before = trained(CoordinatorState.TRAINING, (), {"elastic": True, "last_trained_size": last_trained_size}, given=shrunk)
     after = decide_group(before, look(status(0, rank(0)), status(1, RAISED)), NOW).group
     assert (after.stage, after.history.incidents[-1].cause) == (stage, cause)
 
 
-@pytest.mark.parametrize(("save", "stage"), [(True, Stage.LOCATING), (False, Stage.ENDED)])
-def test_a_suspension_waits_until_the_new_lineup_has_the_state(save: bool, stage: Stage) -> None:
-    before = trained(Stage.LOCATING, (), {"last_trained_size": 2})
+@pytest.mark.parametrize(("save", "stage"), [(True, CoordinatorState.LOCATING), (False, CoordinatorState.ENDED)])
+def test_a_suspension_waits_until_the_new_lineup_has_the_state(save: bool, stage: CoordinatorState) -> None:
+    before = trained(CoordinatorState.LOCATING, (), {"last_trained_size": 2})
     assert decide_group(before, look(status(0), status(1), end=EndRequest(NOW, 30, save)), NOW).group.stage is stage
 
 
 @pytest.mark.parametrize("will_resume", [True, False])
 def test_a_cancel_does_not_wait_for_a_replacement(will_resume: bool) -> None:
-    before = trained(Stage.REPLACING, (), {"last_trained_size": 2})
+    before = trained(CoordinatorState.REPLACING, (), {"last_trained_size": 2})
     seen = look(status(0), GONE, end=EndRequest(NOW, 30, True, will_resume))
     assert (decide_group(before, seen, NOW).group.end is None) == will_resume
 
 
 def test_a_suspension_that_cannot_wait_any_longer_says_what_it_lost() -> None:
-    before = trained(Stage.LOCATING, (), {"last_trained_size": 2})
+    before = trained(CoordinatorState.LOCATING, (), {"last_trained_size": 2})
     assert (
         "changing its nodes"
         in decide_group(before, look(status(0), status(1), end=EndRequest(NOW - 301, 30, True)), NOW).group.result.unsaved
@@ -239,15 +250,15 @@ def test_a_suspension_that_cannot_wait_any_longer_says_what_it_lost() -> None:
 
 @pytest.mark.parametrize(("silent_s", "reason"), [(44, "Launching"), (46, "ReadingCatalog")])
 def test_a_slow_leaving_node_keeps_the_only_copy(silent_s: float, reason: str) -> None:
-    before = trained(Stage.LOCATING, (), {"leaving": (PLACES[2],)}, given=spec(1))
-    leaving = AgentSeen(2, status(2, copies=(Copy(0, 40, True, 1),)), NOW - silent_s)
+    before = trained(CoordinatorState.LOCATING, (), {"leaving": (PLACES[2],)}, given=spec(1))
+    leaving = AgentObservation(2, status(2, copies=(SnapshotCopy(0, 40, True, 1),)), NOW - silent_s)
     assert decide_group(before, look(status(0), others=(leaving,)), NOW).reason == reason
 
 
 def test_an_old_spare_may_restart_its_launcher() -> None:
     training = (status(0, rank(0)), status(1, rank(1)))
-    warm = decide_group(trained(Stage.TRAINING, given=spec(spare_nodes=1)), look(*training, others=(SPARE,)), NOW).group
-    cold = look(*training, others=(AgentSeen(2, status(2, ready=False)),))
+    warm = decide_group(trained(CoordinatorState.TRAINING, given=spec(spare_nodes=1)), look(*training, others=(SPARE,)), NOW).group
+    cold = look(*training, others=(AgentObservation(2, status(2, ready=False)),))
     restarted = decide_group(warm, cold, NOW + 3600)
     assert (said(restarted), said(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["NodesChanging"])
 
@@ -255,13 +266,15 @@ def test_an_old_spare_may_restart_its_launcher() -> None:
 @pytest.mark.parametrize(("texts", "events"), [([], ["NodesChanging"]), ([""], []), ([COPIES_BLOCK], ["NodesChanging"])])
 def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], events: list[str]) -> None:
     notes = tuple((0, EventReason.SNAPSHOTS_DEGRADED, text) for text in texts)
-    before = trained(Stage.TRAINING, roster={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
+    before = trained(CoordinatorState.TRAINING, roster={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
     assert said(decide_group(before, look(status(0, rank(0), notes=notes), others=(SPARE,)), NOW)) == events
 
 
-@pytest.mark.parametrize(("roster", "stage", "cause"), [(SICK, Stage.STOPPING, "hardware"), (DRAIN, Stage.SAVING, "exception")])
-def test_an_error_on_a_sick_node_does_not_fail_the_job(roster: dict[str, Any], stage: Stage, cause: str) -> None:
-    after = decide_group(trained(Stage.TRAINING, (), roster), look(status(0, rank(0)), status(1, RAISED)), NOW).group
+@pytest.mark.parametrize(
+    ("roster", "stage", "cause"), [(SICK, CoordinatorState.STOPPING, "hardware"), (DRAIN, CoordinatorState.SAVING, "exception")]
+)
+def test_an_error_on_a_sick_node_does_not_fail_the_job(roster: dict[str, Any], stage: CoordinatorState, cause: str) -> None:
+    after = decide_group(trained(CoordinatorState.TRAINING, (), roster), look(status(0, rank(0)), status(1, RAISED)), NOW).group
     assert (after.stage, after.history.incidents[-1].cause) == (stage, cause)
 
 
@@ -275,22 +288,26 @@ def test_an_error_on_a_sick_node_does_not_fail_the_job(roster: dict[str, Any], s
     ],
 )
 def test_an_unwanted_node(spares: tuple[int, ...], changes: dict[str, Any], doubts: tuple[str, ...], moves: bool, wanted: int) -> None:
-    before = trained(Stage.TRAINING, spares, {"elastic": True}, doubts=doubts, given=spec(min_nodes=1, shrink_s=0))
+    before = trained(CoordinatorState.TRAINING, spares, {"elastic": True}, doubts=doubts, given=spec(min_nodes=1, shrink_s=0))
     seen = look(*(status(n, rank(n, **changes)) for n in range(2)), others=(SPARE,) * len(spares), grant=Grant(unwanted=0))
     after = decide_group(before, seen, NOW).group
-    assert (after.generation.move is not None, node_report(after).missing, node_report(after).wanted) == (moves, 0, wanted)
-    assert best_lineup(after, NOW) == (PLACES[2 if spares else 0], PLACES[1])  # a restart takes the spare in any case
+    assert (after.generation.move is not None, build_node_report(after).missing, build_node_report(after).wanted) == (moves, 0, wanted)
+    assert choose_active_nodes(after, NOW) == (PLACES[2 if spares else 0], PLACES[1])  # a restart takes the spare in any case
 
 
 @pytest.mark.parametrize(("waited_s", "shunned"), [(SHORT_SHUN_S - 1, {"n2"}), (SHORT_SHUN_S + 1, set())])
 def test_a_job_that_stands_still_tries_a_shunned_node_again(waited_s: float, shunned: set[str]) -> None:
     roster = {"lost": frozenset({1}), "short_since": NOW - 100, "shunned": {"n2": NOW - waited_s + SHUN_S}}
-    assert node_report(keep_roster(trained(Stage.REPLACING, (), roster), look(status(0), GONE), NOW)).shunned == shunned
+    assert (
+        build_node_report(update_membership(trained(CoordinatorState.REPLACING, (), roster), look(status(0), GONE), NOW)).shunned == shunned
+    )
 
 
 @pytest.mark.parametrize(("url", "warns"), [("s3://bucket/job", True), ("/shared/job", False), ("file:///shared/job", False)])
 def test_a_lost_node_takes_files_with_it_only_with_an_object_store(url: str, warns: bool) -> None:
-    before = trained(Stage.REPLACING, roster={"lost": frozenset({1})}, given=replace(spec(), storage_url=url), recovery=recovery())
+    before = trained(
+        CoordinatorState.REPLACING, roster={"lost": frozenset({1})}, given=replace(spec(), storage_url=url), recovery=recovery()
+    )
     seen = look(status(0, stopped=True, fenced=GENERATION), GONE, others=(SPARE,))
     decision = decide_group(replace(before, ranks=(rank(0), rank(1))), seen, NOW)
     assert (decision.reason, "WorkSkipped" in said(decision)) == ("LineupChanged", warns)

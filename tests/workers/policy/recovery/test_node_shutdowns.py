@@ -9,12 +9,12 @@ import pytest
 from tests.workers.make import GENERATION, NOW, group, look, rank, ranks_seen, status
 from workers.contract.messages import Outcome
 from workers.policy.model.actions import PauseRanks, StopRanks, TerminateRanks
-from workers.policy.model.group import Stage
-from workers.policy.model.observation import Shutdown
+from workers.policy.model.group import CoordinatorState
+from workers.policy.model.observation import NodeShutdown
 from workers.policy.recovery.node_shutdowns import have_all_ranks_ended
 from workers.policy.restart import decide_group
 
-NEW, OLD, LATE = (Shutdown(NOW - age_s, NOW - age_s + 300) for age_s in (0, 5, 151))
+NEW, OLD, LATE = (NodeShutdown(NOW - age_s, NOW - age_s + 300) for age_s in (0, 5, 151))
 OWN_CHECKPOINTS = {"restored_at": None}
 STARTING = {"restored_at": None, "new_step_at": None, "step": None, "step_at": None}
 
@@ -25,15 +25,15 @@ STARTING = {"restored_at": None, "new_step_at": None, "step": None, "step_at": N
         pytest.param({"n0": NEW}, {}, None, "Training", id="the server may grant a node"),
         pytest.param({"other": OLD}, {}, None, "Training", id="not its node"),
         pytest.param({"n0": OLD}, {}, PauseRanks, "Training", id="no node has come"),
-        pytest.param({"n0": Shutdown(NOW, NOW + 10)}, {}, PauseRanks, "Training", id="no time to move"),
-        pytest.param({"head": Shutdown(NOW, NOW + 300, is_head=True)}, {}, PauseRanks, "Training", id="the head"),
+        pytest.param({"n0": NodeShutdown(NOW, NOW + 10)}, {}, PauseRanks, "Training", id="no time to move"),
+        pytest.param({"head": NodeShutdown(NOW, NOW + 300, is_head=True)}, {}, PauseRanks, "Training", id="the head"),
         pytest.param({"n0": LATE}, {}, StopRanks, "WritingFinalCheckpoint", id="the step takes too long"),
         pytest.param({"n0": LATE}, OWN_CHECKPOINTS, TerminateRanks, "Training", id="the script saves itself"),
         pytest.param({"n0": OLD}, STARTING, StopRanks, "WritingFinalCheckpoint", id="no step to wait for"),
     ],
 )
-def test_how_ranks_leave(shutdowns: dict[str, Shutdown], ranks: dict[str, Any], action: type | None, reason: str) -> None:
-    before = group(Stage.TRAINING, training=ranks is not STARTING, started_at=NOW - 20)
+def test_how_ranks_leave(shutdowns: dict[str, NodeShutdown], ranks: dict[str, Any], action: type | None, reason: str) -> None:
+    before = group(CoordinatorState.TRAINING, training=ranks is not STARTING, started_at=NOW - 20)
     decision = decide_group(before, ranks_seen(rank(0, **ranks), rank(1, **ranks), shutdowns=shutdowns), NOW)
     assert (next(map(type, decision.actions), None), decision.reason, decision.group.history.failures) == (action, reason, ())
 
@@ -41,24 +41,24 @@ def test_how_ranks_leave(shutdowns: dict[str, Shutdown], ranks: dict[str, Any], 
 @pytest.mark.parametrize(("stopped", "fenced", "ended"), [(True, GENERATION, True), (False, GENERATION, False), (True, 0, False)])
 def test_each_node_must_confirm_the_end_of_its_ranks(stopped: bool, fenced: int, ended: bool) -> None:
     seen = look(status(0, fenced=GENERATION), status(1, stopped=stopped, fenced=fenced))
-    assert have_all_ranks_ended(group(Stage.ENDED, outcome=Outcome.STOPPED), seen) == ended
+    assert have_all_ranks_ended(group(CoordinatorState.ENDED, outcome=Outcome.STOPPED), seen) == ended
 
 
 @pytest.mark.parametrize("own", [OWN_CHECKPOINTS, OWN_CHECKPOINTS | {"reports_steps": False, "counted": True}])
 def test_a_script_that_repeats_steps_gets_its_grace_period(own: dict[str, Any]) -> None:
-    shutdowns = {"head": Shutdown(NOW, NOW + 300, is_head=True)}
+    shutdowns = {"head": NodeShutdown(NOW, NOW + 300, is_head=True)}
     seen = ranks_seen(*(rank(number, step=30, new_step_at=None, **own) for number in (0, 1)), shutdowns=shutdowns)
-    first = decide_group(group(Stage.TRAINING, reports_steps="counted" not in own, counted_step=40), seen, NOW)
+    first = decide_group(group(CoordinatorState.TRAINING, reports_steps="counted" not in own, counted_step=40), seen, NOW)
     assert first.actions == decide_group(first.group, seen, NOW + 5).actions == (TerminateRanks(GENERATION),)
     assert decide_group(first.group, seen, NOW + 60).actions == (StopRanks(GENERATION),)
 
 
-@pytest.mark.parametrize(("later_s", "stage"), [(0, Stage.CLOSING), (300, Stage.ENDED)])
-def test_a_failed_upload_is_retried_until_the_deadline(later_s: float, stage: Stage) -> None:
+@pytest.mark.parametrize(("later_s", "stage"), [(0, CoordinatorState.CLOSING), (300, CoordinatorState.ENDED)])
+def test_a_failed_upload_is_retried_until_the_deadline(later_s: float, stage: CoordinatorState) -> None:
     seen = look(status(0, retries_files=True), status(1), shutdowns={"n0": OLD})
-    assert decide_group(group(Stage.CLOSING, outcome=Outcome.STOPPED), seen, NOW + later_s).group.stage is stage
+    assert decide_group(group(CoordinatorState.CLOSING, outcome=Outcome.STOPPED), seen, NOW + later_s).group.stage is stage
 
 
 def test_no_generation_starts_without_the_files_of_the_node_that_stops() -> None:
     seen = look(status(0, retries_files=True), status(1), shutdowns={"n0": NEW})
-    assert decide_group(group(Stage.STOPPING, started_at=NOW - 20), seen, NOW).reason == "CopyingFiles"
+    assert decide_group(group(CoordinatorState.STOPPING, started_at=NOW - 20), seen, NOW).reason == "CopyingFiles"

@@ -14,9 +14,9 @@ from tests.workers.local_ranks import ranked
 from tests.workers.make import END, GENERATION, NOW, ended, error, group, look, rank, short, silent, spec, stacks, status
 from workers.contract.messages import RankReport
 from workers.contract.timesheet import Bucket
-from workers.policy.accounting import timesheet
+from workers.policy.accounting import build_timesheet
 from workers.policy.model.actions import RestartRank
-from workers.policy.model.group import Decision, Group, Stage
+from workers.policy.model.group import CoordinatorState, Group, GroupDecision
 from workers.policy.restart import decide_group
 
 ROLES = ("chief", "worker", "worker", "ps")
@@ -25,7 +25,7 @@ ALONE, ALL = "restart_rank", "restart_in_place"
 
 def training(**limits: Any) -> Group:
     given, incarnations = spec(4, roles=ROLES, **limits), {index: f"i{index}" for index in range(4)}
-    made = group(Stage.TRAINING, NOW - 700, given=given, incarnations=incarnations, training=True, started_at=NOW - 700)
+    made = group(CoordinatorState.TRAINING, NOW - 700, given=given, incarnations=incarnations, training=True, started_at=NOW - 700)
     return replace(made, books=replace(made.books, generation=GENERATION))
 
 
@@ -37,7 +37,7 @@ def killed(number: int, **changes: Any) -> RankReport:
     return serving(number, ended_at=NOW - 0.5, signal=9, **changes)
 
 
-def decide(before: Group, *changed: RankReport, now: float = NOW) -> Decision:
+def decide(before: Group, *changed: RankReport, now: float = NOW) -> GroupDecision:
     """Ranks that are not ``changed`` are healthy. Stacks arrive at once."""
     by_rank = {r.rank: replace(r, role=ROLES[r.rank]) for r in (rank(0), *map(serving, (1, 2, 3)), *changed)}
     agents = (
@@ -46,7 +46,7 @@ def decide(before: Group, *changed: RankReport, now: float = NOW) -> Decision:
     return decide_group(before, look(*agents), now)
 
 
-def incidents(decision: Decision) -> list[tuple[Any, ...]]:
+def incidents(decision: GroupDecision) -> list[tuple[Any, ...]]:
     return [(i.cause, i.blamed_rank, i.action) for i in decision.group.history.incidents]
 
 
@@ -61,47 +61,52 @@ WAITS = rank(0, step_at=NOW - 10)
 @pytest.mark.parametrize(
     ("before", "ranks", "stage", "expected"),
     [
-        (TRAINS, [], Stage.TRAINING, []),
-        (TRAINS, [killed(1)], Stage.TRAINING, [("signal", 1, ALONE)]),
-        (TRAINS, [killed(1), killed(2)], Stage.TRAINING, [("signal", 1, ALONE), ("signal", 2, ALONE)]),
-        (TRAINS, [killed(3)], Stage.STOPPING, [("signal", 3, ALL)]),
-        (TRAINS, [killed(1), killed(3)], Stage.STOPPING, [("signal", 1, ALL)]),
-        (TRAINS, [ended(0, 1, NOW - 1, error=PS_GONE), killed(3)], Stage.STOPPING, [("signal", 3, ALL)]),
-        (TRAINS, [ended(0, 1, error=BAD_LABEL)], Stage.SAVING, [("exception", 0, "stop")]),
-        (TRAINS, [ended(0, 1, error=NO_FILE)], Stage.SAVING, [("exception", 0, "stop")]),
-        (TRAINS, [rank(0, step=None), killed(1)], Stage.STOPPING, [("signal", 1, ALL)]),
-        (TRAINS, [ended(0, -9)], Stage.STOPPING, [("signal", 0, ALL)]),
-        (TRAINS, [killed(1, launcher_lost=True)], Stage.STOPPING, [("launcher_lost", None, ALL)]),
-        (TRAINS.with_generation(training=False), [killed(1)], Stage.STOPPING, [("signal", 1, ALL)]),
-        (training(max_infrastructure=1), [killed(1), killed(2)], Stage.SAVING, [("signal", 1, ALONE), ("signal", 2, "relaunch")]),
-        (TRAINS, [serving(1, ended_at=NOW, exit_code=0)], Stage.SAVING, [("early_exit", 1, "stop")]),
-        (training(steps=40), [ended(0)], Stage.FINISHING, []),
-        (TRAINS, [ended(0), killed(1)], Stage.FINISHING, []),
-        (replace(TRAINS, end=END), [killed(1)], Stage.ENDING, []),
-        (EXAMINED, [WAITS], Stage.TRAINING, []),
-        (EXAMINED, [serving(1, os_state="T")], Stage.TRAINING, []),
-        (EXAMINED, [WAITS, serving(1, os_state="T")], Stage.TRAINING, [("hang", 1, ALONE)]),
-        (EXAMINED, [WAITS, serving(3, os_state="T")], Stage.STOPPING, [("hang", 3, ALL)]),
-        (EXAMINED, [rank(0, step_at=NOW - 601, started_at=NOW - 700)], Stage.STOPPING, [("hang", 0, ALL)]),
+        (TRAINS, [], CoordinatorState.TRAINING, []),
+        (TRAINS, [killed(1)], CoordinatorState.TRAINING, [("signal", 1, ALONE)]),
+        (TRAINS, [killed(1), killed(2)], CoordinatorState.TRAINING, [("signal", 1, ALONE), ("signal", 2, ALONE)]),
+        (TRAINS, [killed(3)], CoordinatorState.STOPPING, [("signal", 3, ALL)]),
+        (TRAINS, [killed(1), killed(3)], CoordinatorState.STOPPING, [("signal", 1, ALL)]),
+        (TRAINS, [ended(0, 1, NOW - 1, error=PS_GONE), killed(3)], CoordinatorState.STOPPING, [("signal", 3, ALL)]),
+        (TRAINS, [ended(0, 1, error=BAD_LABEL)], CoordinatorState.SAVING, [("exception", 0, "stop")]),
+        (TRAINS, [ended(0, 1, error=NO_FILE)], CoordinatorState.SAVING, [("exception", 0, "stop")]),
+        (TRAINS, [rank(0, step=None), killed(1)], CoordinatorState.STOPPING, [("signal", 1, ALL)]),
+        (TRAINS, [ended(0, -9)], CoordinatorState.STOPPING, [("signal", 0, ALL)]),
+        (TRAINS, [killed(1, launcher_lost=True)], CoordinatorState.STOPPING, [("launcher_lost", None, ALL)]),
+        (TRAINS.with_generation(training=False), [killed(1)], CoordinatorState.STOPPING, [("signal", 1, ALL)]),
+        (
+            training(max_infrastructure=1),
+            [killed(1), killed(2)],
+            CoordinatorState.SAVING,
+            [("signal", 1, ALONE), ("signal", 2, "relaunch")],
+        ),
+        (TRAINS, [serving(1, ended_at=NOW, exit_code=0)], CoordinatorState.SAVING, [("early_exit", 1, "stop")]),
+        (training(steps=40), [ended(0)], CoordinatorState.FINISHING, []),
+        (TRAINS, [ended(0), killed(1)], CoordinatorState.FINISHING, []),
+        (replace(TRAINS, end=END), [killed(1)], CoordinatorState.ENDING, []),
+        (EXAMINED, [WAITS], CoordinatorState.TRAINING, []),
+        (EXAMINED, [serving(1, os_state="T")], CoordinatorState.TRAINING, []),
+        (EXAMINED, [WAITS, serving(1, os_state="T")], CoordinatorState.TRAINING, [("hang", 1, ALONE)]),
+        (EXAMINED, [WAITS, serving(3, os_state="T")], CoordinatorState.STOPPING, [("hang", 3, ALL)]),
+        (EXAMINED, [rank(0, step_at=NOW - 601, started_at=NOW - 700)], CoordinatorState.STOPPING, [("hang", 0, ALL)]),
     ],
 )
-def test_the_role_decides_who_restarts(before: Group, ranks: list[RankReport], stage: Stage, expected: list[Any]) -> None:
+def test_the_role_decides_who_restarts(before: Group, ranks: list[RankReport], stage: CoordinatorState, expected: list[Any]) -> None:
     decision = decide(before, *ranks)
     assert (decision.group.stage, incidents(decision)) == (stage, expected)
     assert len(decision.group.history.failures) == len(expected)
     ordered = [action.rank for action in decision.actions if isinstance(action, RestartRank)]
-    assert ordered == [blamed for _, blamed, _ in expected if stage is Stage.TRAINING]
+    assert ordered == [blamed for _, blamed, _ in expected if stage is CoordinatorState.TRAINING]
 
 
 def test_a_restart_is_ordered_until_it_shows_and_closed_by_the_next_step() -> None:
     again = decide(decide(TRAINS, killed(1)).group, killed(1))
-    assert short(again) == (Stage.TRAINING, (RestartRank(GENERATION, 1, 0),), "Training")
+    assert short(again) == (CoordinatorState.TRAINING, (RestartRank(GENERATION, 1, 0),), "Training")
     new = serving(1, restarts=1, started_at=NOW)
     started = decide(again.group, new)
     assert (started.actions, [i.recovered_at for i in started.group.history.incidents]) == ((), [None])
     closed = decide(started.group, new, rank(0, step=41, step_at=NOW + 1), now=NOW + 1).group
     assert [(i.recovery_seconds, i.lost_steps, i.blamed_node) for i in closed.history.incidents] == [(1.5, 0, "n1")]
-    assert timesheet(closed, NOW + 2).pending is Bucket.PRODUCTIVE
+    assert build_timesheet(closed, NOW + 2).pending is Bucket.PRODUCTIVE
     assert Bucket.RECOVERY not in closed.books.seconds
 
 

@@ -9,11 +9,11 @@ import pytest
 
 from keepstep.protocol.report import RankPhase, Source
 from tests.workers.make import END, GENERATION, KILLED, NEXT, NOW, STOP, found, group, held, look, rank, recovery, said, short, status
-from workers.contract.agent_messages import Copy, FetchStatus, RestoreOrder
+from workers.contract.agent_messages import FetchStatus, RestoreOrder, SnapshotCopy
 from workers.contract.messages import NodePlace, Outcome
-from workers.policy.model.actions import AllowRestore, FetchState, Launch
-from workers.policy.model.group import Group, Stage
-from workers.policy.model.observation import AgentSeen, Observation
+from workers.policy.model.actions import AllowRestore, FetchState, LaunchGeneration
+from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.restart import decide_group
 
 WORKS, DONE, FAILED = FetchStatus(), FetchStatus(done=True), FetchStatus(problem="no replica")
@@ -24,47 +24,55 @@ LEAVES = NodePlace(2, "n2")
 def fetching(source: Source = Source.PEER, **changes: Any) -> Group:
     opened = recovery(resumed_step=40, lost_steps=0, restored_from=source)
     fields = {"restore": RestoreOrder(source, 40, pending=True), "recovery": opened, "incidents": (opened.incident,), "started_at": 1.0}
-    return group(Stage.TRAINING, **fields | changes)
+    return group(CoordinatorState.TRAINING, **fields | changes)
 
 
-def waiting(*fetches: FetchStatus | None, **changes: Any) -> Observation:
+def waiting(*fetches: FetchStatus | None, **changes: Any) -> GroupObservation:
     """The ranks have been silent for longer than any limit."""
     before = {"step": None, "step_at": None, "restored_at": None, "new_step_at": None, "phase": RankPhase.RESTORE, "started_at": NOW - 9999}
     return look(*(status(n, rank(n, **before), fetch=fetch) for n, fetch in enumerate(fetches)), **changes)
 
 
-def stopped(*steps: int, **changes: Any) -> Observation:
+def stopped(*steps: int, **changes: Any) -> GroupObservation:
     return look(*(status(n, holdings=tuple(replace(held(n, step), verified=False) for step in steps)) for n in range(2)), **changes)
 
 
 @pytest.mark.parametrize(
     ("before", "seen", "expected"),
     [
-        (fetching(), waiting(WORKS, DONE), (Stage.TRAINING, FETCH, "FetchingState")),
-        (fetching(), waiting(DONE, DONE), (Stage.TRAINING, ALLOW, "AllowingRestore")),
-        (fetching(restore=RestoreOrder(Source.PEER, 40)), waiting(None, DONE), (Stage.TRAINING, ALLOW, "AllowingRestore")),
-        (fetching(restore=RestoreOrder(Source.PEER, 40), since=NOW - 781), waiting(None, DONE), (Stage.STOPPING, STOP, "Failure")),
-        (fetching(), waiting(WORKS, FAILED), (Stage.STOPPING, STOP, "StateUnusable")),
-        (fetching(since=NOW - 601), waiting(WORKS, DONE), (Stage.STOPPING, STOP, "StateUnusable")),
-        (fetching(), waiting(WORKS, DONE, end=replace(END, save=True)), (Stage.TRAINING, FETCH, "FetchingState")),
-        (fetching(reports_steps=True), waiting(DONE, DONE, end=replace(END, save=True)), (Stage.SAVING, STOP, "WritingFinalCheckpoint")),
-        (fetching(restore=RestoreOrder(Source.PEER, 40)), waiting(None, DONE, end=END), (Stage.CLOSING, STOP, "StoppingRanks")),
-        (fetching(), waiting(WORKS, DONE, end=END), (Stage.CLOSING, STOP, "StoppingRanks")),
+        (fetching(), waiting(WORKS, DONE), (CoordinatorState.TRAINING, FETCH, "FetchingState")),
+        (fetching(), waiting(DONE, DONE), (CoordinatorState.TRAINING, ALLOW, "AllowingRestore")),
+        (fetching(restore=RestoreOrder(Source.PEER, 40)), waiting(None, DONE), (CoordinatorState.TRAINING, ALLOW, "AllowingRestore")),
+        (
+            fetching(restore=RestoreOrder(Source.PEER, 40), since=NOW - 781),
+            waiting(None, DONE),
+            (CoordinatorState.STOPPING, STOP, "Failure"),
+        ),
+        (fetching(), waiting(WORKS, FAILED), (CoordinatorState.STOPPING, STOP, "StateUnusable")),
+        (fetching(since=NOW - 601), waiting(WORKS, DONE), (CoordinatorState.STOPPING, STOP, "StateUnusable")),
+        (fetching(), waiting(WORKS, DONE, end=replace(END, save=True)), (CoordinatorState.TRAINING, FETCH, "FetchingState")),
+        (
+            fetching(reports_steps=True),
+            waiting(DONE, DONE, end=replace(END, save=True)),
+            (CoordinatorState.SAVING, STOP, "WritingFinalCheckpoint"),
+        ),
+        (fetching(restore=RestoreOrder(Source.PEER, 40)), waiting(None, DONE, end=END), (CoordinatorState.CLOSING, STOP, "StoppingRanks")),
+        (fetching(), waiting(WORKS, DONE, end=END), (CoordinatorState.CLOSING, STOP, "StoppingRanks")),
     ],
 )
-def test_ranks_restore_only_when_all_nodes_are_done(before: Group, seen: Observation, expected: Any) -> None:
+def test_ranks_restore_only_when_all_nodes_are_done(before: Group, seen: GroupObservation, expected: Any) -> None:
     assert short(decide_group(before, seen, NOW)) == expected
 
 
 def test_a_new_coordinator_lets_no_rank_restore_before_it_has_heard_every_node() -> None:
-    seen = look(waiting(DONE).agents[0], AgentSeen(1, None, NOW - 10, alive=True))
-    assert short(decide_group(fetching(), seen, NOW)) == (Stage.TRAINING, FETCH, "FetchingState")
+    seen = look(waiting(DONE).agents[0], AgentObservation(1, None, NOW - 10, alive=True))
+    assert short(decide_group(fetching(), seen, NOW)) == (CoordinatorState.TRAINING, FETCH, "FetchingState")
 
 
 def test_leaving_nodes_stay_until_all_nodes_are_done() -> None:
-    before, others = fetching(unfetched=(41,)).with_roster(leaving=(LEAVES,), next_index=3), (AgentSeen(2, status(2)),)
-    launched = decide_group(before.go(Stage.LOCATING, NOW), stopped(40, others=others), NOW).group
-    assert (launched.stage, launched.roster.leaving) == (Stage.LAUNCHING, (LEAVES,))
+    before, others = fetching(unfetched=(41,)).with_membership(leaving=(LEAVES,), next_index=3), (AgentObservation(2, status(2)),)
+    launched = decide_group(before.go(CoordinatorState.LOCATING, NOW), stopped(40, others=others), NOW).group
+    assert (launched.stage, launched.roster.leaving) == (CoordinatorState.LAUNCHING, (LEAVES,))
     assert decide_group(before, waiting(WORKS, DONE, others=others), NOW).group.roster.leaving == (LEAVES,)
     after = decide_group(before, waiting(DONE, DONE, others=others), NOW).group
     assert (after.roster.leaving, after.roster.retired, after.unfetched) == ((), (LEAVES,), ())
@@ -80,7 +88,7 @@ def test_a_step_that_fails_costs_no_budget_and_is_not_chosen_again() -> None:
     failed = decide_group(fetching(), waiting(WORKS, FAILED), NOW).group
     assert failed.log.events[-1].message.endswith("node n1: no replica")
     decision = decide_group(failed, stopped(30, 40), NOW)
-    assert decision.actions == (Launch(NEXT, RestoreOrder(Source.MEMORY, 30, pending=True), 41),)
+    assert decision.actions == (LaunchGeneration(NEXT, RestoreOrder(Source.MEMORY, 30, pending=True), 41),)
     (incident,) = decision.group.history.incidents
     assert (incident.restored_from, incident.resumed_step, incident.lost_steps, decision.group.history.failures) == (
         Source.MEMORY,
@@ -102,12 +110,12 @@ def test_nothing_left_fails_with_the_list_of_storage() -> None:
 
 
 def test_an_end_says_so_if_only_the_ranks_before_a_resize_left_a_state() -> None:
-    seen = look(*(status(n, fenced=GENERATION, copies=(Copy(n, 40, True, 3), Copy(2, 40, True, 3))) for n in range(2)))
-    after = decide_group(group(Stage.SAVING, end=replace(END, save=True)), seen, NOW).group
+    seen = look(*(status(n, fenced=GENERATION, copies=(SnapshotCopy(n, 40, True, 3), SnapshotCopy(2, 40, True, 3))) for n in range(2)))
+    after = decide_group(group(CoordinatorState.SAVING, end=replace(END, save=True)), seen, NOW).group
     assert "the parts of step 40" in str(after.result.unsaved)
 
 
-@pytest.mark.parametrize("lost", [AgentSeen(1, status(1), NOW - 1, died=True), status(1, KILLED, fetch=WORKS)])
+@pytest.mark.parametrize("lost", [AgentObservation(1, status(1), NOW - 1, died=True), status(1, KILLED, fetch=WORKS)])
 def test_a_failure_during_a_fetch_is_not_held_against_the_step(lost: Any) -> None:
     decision = decide_group(fetching(), look(waiting(FAILED).agents[0], lost), NOW)
     assert (decision.reason, decision.group.unfetched) == ("Failure", ())

@@ -30,16 +30,16 @@ from tests.workers.make import (
     spec,
     status,
 )
-from workers.contract.agent_messages import Copy, StorageStatus
+from workers.contract.agent_messages import SnapshotCopy, StorageStatus
 from workers.contract.messages import FailureClass, Outcome, RankReport
-from workers.policy.checkpoints.schedule import storage_pause
-from workers.policy.diagnosis.verdict import Verdict
-from workers.policy.model.causes import Cause
-from workers.policy.model.checkpoint_actions import CheckpointState, Failed, RequestCheckpoint
-from workers.policy.model.group import Stage
+from workers.policy.checkpoints.schedule import storage_backoff_s
+from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.checkpoint_actions import CheckpointState, RequestCheckpoint, TaskFailed
+from workers.policy.model.group import CoordinatorState
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import StorageWait
-from workers.policy.model.observation import Observation
+from workers.policy.model.observation import GroupObservation
 from workers.policy.recovery.storage_wait import FREE_NODES_S, blame_storage
 from workers.policy.restart import decide_group
 
@@ -47,10 +47,10 @@ FINE, AWAY, FULL, PROBING = StorageStatus(), StorageStatus("I/O error"), Storage
 DAY = 86_400.0
 LONG = StorageWait(NOW - FREE_NODES_S - 1, "I/O error")
 SUSPEND, CANCEL = replace(END, save=True, will_resume=True), replace(END, save=True)
-REFUSED = (Failed(SAVE[0], "full", storage_away=True),)
+REFUSED = (TaskFailed(SAVE[0], "full", storage_away=True),)
 
 
-def stopped(storage: StorageStatus = FINE, **changes: Any) -> Observation:
+def stopped(storage: StorageStatus = FINE, **changes: Any) -> GroupObservation:
     return look(*(status(i, holdings=(held(i, 40),), storage=storage) for i in (0, 1)), **changes)
 
 
@@ -73,25 +73,31 @@ def test_the_probe_decides_whose_error_it_is(failed: RankReport, storage: Storag
 
 @pytest.mark.parametrize(("storage", "is_excused"), [(AWAY, True), (FULL, False), (FINE, False)])
 def test_only_unreadable_storage_explains_a_hang(storage: StorageStatus, is_excused: bool) -> None:
-    hang = Verdict(FailureClass.INFRASTRUCTURE, Cause.HANG, 1, "hangs", "hang", NOW)
+    hang = FailureVerdict(FailureClass.INFRASTRUCTURE, FailureCause.HANG, 1, "hangs", "hang", NOW)
     assert (blame_storage(TRAINS, stopped(storage), NOW, hang) is not None) is is_excused
 
 
 @pytest.mark.parametrize(
     ("stage", "facts", "storage", "reason"),
     [
-        pytest.param(Stage.STOPPING, {}, AWAY, "WaitingForStorage", id="unreadable"),
-        pytest.param(Stage.LAUNCHING, {}, AWAY, "WaitingForStorage", id="found at the launch"),
-        pytest.param(Stage.WARMING, {}, AWAY, "WaitingForStorage", id="found by a new agent"),
-        pytest.param(Stage.STOPPING, {}, FULL, "Launching", id="full, and the script did not mind"),
-        pytest.param(Stage.STOPPING, {"storage_wait": replace(LONG, needs_writes=True)}, FULL, "WaitingForStorage", id="it did"),
-        pytest.param(Stage.STOPPING, {"storage_wait": LONG}, FINE, "Launching", id="back"),
-        pytest.param(Stage.STOPPING, {"storage_wait": LONG, "checkpoints": (committed(30),)}, AWAY, "WaitingForStorage", id="unsaved"),
-        pytest.param(Stage.STOPPING, {"storage_wait": LONG, "checkpoints": (committed(40),)}, AWAY, "StorageUnavailable", id="saved"),
-        pytest.param(Stage.STOPPING, {"checkpoints": (committed(40),)}, AWAY, "WaitingForStorage", id="saved, but the wait is short"),
+        pytest.param(CoordinatorState.STOPPING, {}, AWAY, "WaitingForStorage", id="unreadable"),
+        pytest.param(CoordinatorState.LAUNCHING, {}, AWAY, "WaitingForStorage", id="found at the launch"),
+        pytest.param(CoordinatorState.WARMING, {}, AWAY, "WaitingForStorage", id="found by a new agent"),
+        pytest.param(CoordinatorState.STOPPING, {}, FULL, "Launching", id="full, and the script did not mind"),
+        pytest.param(CoordinatorState.STOPPING, {"storage_wait": replace(LONG, needs_writes=True)}, FULL, "WaitingForStorage", id="it did"),
+        pytest.param(CoordinatorState.STOPPING, {"storage_wait": LONG}, FINE, "Launching", id="back"),
+        pytest.param(
+            CoordinatorState.STOPPING, {"storage_wait": LONG, "checkpoints": (committed(30),)}, AWAY, "WaitingForStorage", id="unsaved"
+        ),
+        pytest.param(
+            CoordinatorState.STOPPING, {"storage_wait": LONG, "checkpoints": (committed(40),)}, AWAY, "StorageUnavailable", id="saved"
+        ),
+        pytest.param(
+            CoordinatorState.STOPPING, {"checkpoints": (committed(40),)}, AWAY, "WaitingForStorage", id="saved, but the wait is short"
+        ),
     ],
 )
-def test_a_restart_during_an_outage(stage: Stage, facts: dict[str, Any], storage: StorageStatus, reason: str) -> None:
+def test_a_restart_during_an_outage(stage: CoordinatorState, facts: dict[str, Any], storage: StorageStatus, reason: str) -> None:
     decision = decide_group(group(stage, NOW - DAY, recovery=recovery(), started_at=NOW - DAY, **facts), stopped(storage), NOW)
     assert (decision.reason, decision.group.history.failures) == (reason, ())
     assert describe_phase(decision.group)[1].startswith("waiting for storage: ") is (reason == "WaitingForStorage")
@@ -99,22 +105,22 @@ def test_a_restart_during_an_outage(stage: Stage, facts: dict[str, Any], storage
 
 @pytest.mark.parametrize("has_copy", [True, False])
 def test_a_node_that_alone_lacks_the_storage_is_left_if_the_others_can_save(has_copy: bool) -> None:
-    copies = (Copy(1, 40, False, 2),) if has_copy else ()
+    copies = (SnapshotCopy(1, 40, False, 2),) if has_copy else ()
     seen = look(status(0, holdings=(held(0, 40),), copies=copies), status(1, holdings=(held(1, 40),), storage=AWAY))
-    first = decide_group(group(Stage.STOPPING, storage_wait=LONG, started_at=NOW - DAY), seen, NOW)
+    first = decide_group(group(CoordinatorState.STOPPING, storage_wait=LONG, started_at=NOW - DAY), seen, NOW)
     assert [action.absent for action in decide_group(first.group, seen, NOW).actions] == ([{1}] if has_copy else [])
 
 
 @pytest.mark.parametrize(
     ("stage", "facts", "cut_short"),
     [
-        (Stage.FINISHING, {}, Outcome.STOPPED),
-        (Stage.SAVING, {"end": SUSPEND}, Outcome.STOPPED),
-        (Stage.SAVING, {"outcome": Outcome.LOST, "reason": "NodeLost"}, Outcome.LOST),
-        (Stage.SAVING, {"outcome": Outcome.FAILED, "reason": "UserError"}, Outcome.FAILED),
+        (CoordinatorState.FINISHING, {}, Outcome.STOPPED),
+        (CoordinatorState.SAVING, {"end": SUSPEND}, Outcome.STOPPED),
+        (CoordinatorState.SAVING, {"outcome": Outcome.LOST, "reason": "NodeLost"}, Outcome.LOST),
+        (CoordinatorState.SAVING, {"outcome": Outcome.FAILED, "reason": "UserError"}, Outcome.FAILED),
     ],
 )
-def test_the_final_checkpoint_is_tried_until_a_cancel(stage: Stage, facts: dict[str, Any], cut_short: Outcome) -> None:
+def test_the_final_checkpoint_is_tried_until_a_cancel(stage: CoordinatorState, facts: dict[str, Any], cut_short: Outcome) -> None:
     waits = decide_group(group(stage, **facts), stopped(results=REFUSED), NOW)
     assert short(waits) == (stage, (), "WritingFinalCheckpoint")
     again = decide_group(waits.group, stopped(), NOW + DAY)
@@ -122,17 +128,19 @@ def test_the_final_checkpoint_is_tried_until_a_cancel(stage: Stage, facts: dict[
     last_try = decide_group(waits.group, stopped(end=CANCEL), NOW)
     assert last_try.actions == SAVE
     after = decide_group(last_try.group, stopped(end=CANCEL, results=REFUSED), NOW).group
-    assert (after.stage, after.result.outcome, after.result.unsaved) == (Stage.CLOSING, cut_short, "step 40: full")
+    assert (after.stage, after.result.outcome, after.result.unsaved) == (CoordinatorState.CLOSING, cut_short, "step 40: full")
 
 
-@pytest.mark.parametrize(("end", "stage"), [(None, Stage.CLOSING), (SUSPEND, Stage.CLOSING), (CANCEL, Stage.ENDED)])
-def test_a_group_stays_for_files_that_an_object_store_lacks(end: Any, stage: Stage) -> None:
+@pytest.mark.parametrize(
+    ("end", "stage"), [(None, CoordinatorState.CLOSING), (SUSPEND, CoordinatorState.CLOSING), (CANCEL, CoordinatorState.ENDED)]
+)
+def test_a_group_stays_for_files_that_an_object_store_lacks(end: Any, stage: CoordinatorState) -> None:
     seen = look(status(0), status(1, retries_files=True, storage=FULL), end=end)
-    assert decide_group(group(Stage.CLOSING, NOW - DAY, outcome=Outcome.SUCCEEDED), seen, NOW).group.stage is stage
+    assert decide_group(group(CoordinatorState.CLOSING, NOW - DAY, outcome=Outcome.SUCCEEDED), seen, NOW).group.stage is stage
 
 
 def test_pauses_grow_to_a_minute() -> None:
-    assert [storage_pause(waited_s) for waited_s in (0, 20, 100, DAY)] == [1, 5, 25, 60]
+    assert [storage_backoff_s(waited_s) for waited_s in (0, 20, 100, DAY)] == [1, 5, 25, 60]
 
 
 @pytest.mark.parametrize(

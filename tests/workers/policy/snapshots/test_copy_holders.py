@@ -12,35 +12,35 @@ from tests.workers.make import GENERATION, NOW, change_group, committed, group, 
 from workers.contract.agent_messages import AgentEnd, CopyStatus, FetchStatus, RestoreOrder
 from workers.contract.messages import Grant, NodePlace, SafeSteps, Vacate
 from workers.policy.integrity.replicas import is_uncompared
-from workers.policy.integrity.rollback import abandon
-from workers.policy.membership.active_nodes import node_report
-from workers.policy.membership.lost_nodes import losses
-from workers.policy.model.actions import Release, SendCopies
-from workers.policy.model.causes import Cause
-from workers.policy.model.checkpoint_actions import Failed, SaveCheckpoint
-from workers.policy.model.group import Decision, Group, Stage
-from workers.policy.model.membership import Spare
-from workers.policy.model.observation import AgentSeen, Shutdown
-from workers.policy.model.replica_state import Difference, Remedy
+from workers.policy.integrity.rollback import abandon_states
+from workers.policy.membership.active_nodes import build_node_report
+from workers.policy.membership.lost_nodes import find_lost_nodes
+from workers.policy.model.actions import ReleaseNode, SendCopies
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.checkpoint_actions import SaveCheckpoint, TaskFailed
+from workers.policy.model.group import CoordinatorState, Group, GroupDecision
+from workers.policy.model.membership import SpareNode
+from workers.policy.model.observation import AgentObservation, NodeShutdown
+from workers.policy.model.replica_state import ReplicaDifference, ReplicaRemedy
 from workers.policy.restart import decide_group
 from workers.policy.snapshots.copy_holders import correct_safe_steps
 
 PLACE, PORT = NodePlace(1, "n1"), status(1).inbox
-ALONE = group(Stage.TRAINING, given=spec(1), training=True, started_at=NOW - 30)
-COPIED = ALONE.with_roster(next_index=2).with_copy(bytes=2 << 20, granted=PLACE, holder=PLACE, indexes=frozenset({1}), has_step=True)
-STOPPED = change_group(COPIED, stage=Stage.STOPPING, training=False, recovery=recovery())
-REPLACED = STOPPED.with_roster(leaving=(PLACE,), last_trained_size=1)
+ALONE = group(CoordinatorState.TRAINING, given=spec(1), training=True, started_at=NOW - 30)
+COPIED = ALONE.with_membership(next_index=2).with_copy(bytes=2 << 20, granted=PLACE, holder=PLACE, indexes=frozenset({1}), has_step=True)
+STOPPED = change_group(COPIED, stage=CoordinatorState.STOPPING, training=False, recovery=recovery())
+REPLACED = STOPPED.with_membership(leaving=(PLACE,), last_trained_size=1)
 VACATE = Vacate("another job needs its node", whole=True)
-SILENT = AgentSeen(0, status(0, rank(0), copy=CopyStatus(bytes=1 << 20)))
-SENDS = AgentSeen(0, status(0, rank(0), copy=CopyStatus(to=PORT)), heard_at=NOW - 5)
+SILENT = AgentObservation(0, status(0, rank(0), copy=CopyStatus(bytes=1 << 20)))
+SENDS = AgentObservation(0, status(0, rank(0), copy=CopyStatus(to=PORT)), heard_at=NOW - 5)
 LOST = replace(SENDS, missing_since=NOW - 1, node_lost=True, ranks_ended_by=NOW + 20)
 
 
-def holder(**changes: Any) -> AgentSeen:
-    return AgentSeen(1, status(1, lineup=0, copy=CopyStatus(39, **changes)), heard_at=NOW)
+def holder(**changes: Any) -> AgentObservation:
+    return AgentObservation(1, status(1, lineup=0, copy=CopyStatus(39, **changes)), heard_at=NOW)
 
 
-def decide(given: Group, node: AgentSeen = SENDS, other: AgentSeen | None = None, **changes: Any) -> Decision:
+def decide(given: Group, node: AgentObservation = SENDS, other: AgentObservation | None = None, **changes: Any) -> GroupDecision:
     return decide_group(given, look(node, others=(other or holder(),), **changes), NOW)
 
 
@@ -51,16 +51,16 @@ def promised(given: Group) -> int | None:
 
 @pytest.mark.parametrize(
     ("given", "size"),
-    [(ALONE, 2 << 20), (replace(ALONE, started_at=NOW - 19), 0), (abandon(ALONE, Cause.NON_FINITE, 10, 20), 0)],
+    [(ALONE, 2 << 20), (replace(ALONE, started_at=NOW - 19), 0), (abandon_states(ALONE, FailureCause.NON_FINITE, 10, 20), 0)],
     ids=["trained", "young", "rolling back"],
 )
 def test_it_asks_for_room_for_two_steps(given: Group, size: int) -> None:
-    assert node_report(decide(given, SILENT).group).copy_bytes == size
+    assert build_node_report(decide(given, SILENT).group).copy_bytes == size
 
 
 def test_a_holder_gets_copies_but_is_not_held() -> None:
     decision = decide(ALONE, SILENT, grant=Grant(copy_holder=PLACE))
-    report = node_report(decision.group)
+    report = build_node_report(decision.group)
     assert (decision.actions, report.held, report.next_index, report.copy_holder) == ((SendCopies(PORT),), {0}, 2, PLACE)
     assert promised(decide(decision.group).group) == 39
 
@@ -72,7 +72,7 @@ def test_a_holder_gets_copies_but_is_not_held() -> None:
         ({"other": holder(problem="full")}, {"n1"}),
         ({"other": replace(holder(), missing_since=NOW - 11)}, {"n1"}),
         ({"other": replace(holder(), node_lost=True)}, {"n1"}),
-        ({"shutdowns": {"n1": Shutdown(NOW, NOW + 30)}}, {"n1"}),
+        ({"shutdowns": {"n1": NodeShutdown(NOW, NOW + 30)}}, {"n1"}),
     ],
     ids=["withdrawn", "full", "frozen", "lost", "shuts down"],
 )
@@ -80,21 +80,24 @@ def test_a_holder_goes_once_the_training_node_has_answered(changes: dict[str, An
     first = decide(COPIED, **changes)
     assert (first.actions, promised(first.group)) == ((SendCopies(None),), 0)
     second = decide(first.group, SILENT, **changes)
-    report = node_report(second.group)
-    assert (second.actions, second.reason, said(second)) == ((Release(PLACE),), "Training", [])
+    report = build_node_report(second.group)
+    assert (second.actions, second.reason, said(second)) == ((ReleaseNode(PLACE),), "Training", [])
     assert (report.failed_holders, report.held, report.gone, report.draining) == (failed, {0}, set(), set())
     assert decide(second.group, SILENT, **changes).group.roster.copy.holder is None
 
 
 @pytest.mark.parametrize(
     "given",
-    [abandon(COPIED, Cause.NON_FINITE, 10, 20), COPIED.with_replicas(difference=Difference(GENERATION, 30, (0, 1), Remedy.SEPARATE))],
+    [
+        abandon_states(COPIED, FailureCause.NON_FINITE, 10, 20),
+        COPIED.with_replicas(difference=ReplicaDifference(GENERATION, 30, (0, 1), ReplicaRemedy.SEPARATE)),
+    ],
     ids=["rollback", "replicas differ"],
 )
 def test_discarded_steps_go_with_their_holder_even_if_it_is_silent(given: Group) -> None:
     decision = decide(given, other=replace(holder(), missing_since=NOW - 1))
     assert PLACE not in decision.group.members
-    assert (node_report(decision.group).copy_bytes, node_report(decision.group).failed_holders) == (0, set())
+    assert (build_node_report(decision.group).copy_bytes, build_node_report(decision.group).failed_holders) == (0, set())
 
 
 @pytest.mark.parametrize(
@@ -102,14 +105,16 @@ def test_discarded_steps_go_with_their_holder_even_if_it_is_silent(given: Group)
     [(40, None, "Launching", True), (40, NOW - 1, "Launching", True), (30, None, "Regrouping", True), (30, NOW - 1, "Launching", False)],
 )
 def test_a_restart_waits_only_for_a_newer_copy_that_answers(own_step: int, missing_since: float | None, reason: str, stays: bool) -> None:
-    decision = decide(STOPPED, AgentSeen(0, status(0, holdings=(held(0, own_step),))), replace(holder(), missing_since=missing_since))
+    decision = decide(
+        STOPPED, AgentObservation(0, status(0, holdings=(held(0, own_step),))), replace(holder(), missing_since=missing_since)
+    )
     assert (decision.reason, PLACE in decision.group.members) == (reason, stays)
 
 
 @pytest.mark.parametrize(("own_steps", "reason"), [((), "Regrouping"), ((9,), "Regrouping"), ((10,), "Launching")])
 def test_a_restart_waits_for_a_silent_holder_before_it_goes_back_to_storage(own_steps: tuple[int, ...], reason: str) -> None:
     given = change_group(STOPPED, best_step=40, checkpoints=(committed(10),))
-    node = AgentSeen(0, status(0, holdings=tuple(held(0, step) for step in own_steps)))
+    node = AgentObservation(0, status(0, holdings=tuple(held(0, step) for step in own_steps)))
     assert decide(given, node, replace(holder(), missing_since=NOW - 1)).reason == reason
 
 
@@ -127,54 +132,58 @@ def test_a_job_that_grows_does_not_depend_on_its_holder() -> None:
 
 @pytest.mark.parametrize("vacate", [None, VACATE], ids=["runs", "makes room"])
 def test_a_copy_that_the_replacement_cannot_fetch_is_saved(vacate: Vacate | None) -> None:
-    given = replace(REPLACED, stage=Stage.TRAINING, restore=RestoreOrder(Source.PEER, 39, pending=True)).with_roster(vacate=vacate)
-    node = AgentSeen(0, status(0, rank(0, step=None, new_step_at=None), fetch=FetchStatus(problem="no room")))
+    given = replace(REPLACED, stage=CoordinatorState.TRAINING, restore=RestoreOrder(Source.PEER, 39, pending=True)).with_membership(
+        vacate=vacate
+    )
+    node = AgentObservation(0, status(0, rank(0, step=None, new_step_at=None), fetch=FetchStatus(problem="no room")))
     after = decide(given, node).group
-    assert (after.stage, after.unfetched, after.roster.needs_copy) == (Stage.SAVING, (), True)
+    assert (after.stage, after.unfetched, after.roster.needs_copy) == (CoordinatorState.SAVING, (), True)
 
 
 @pytest.mark.parametrize(("storage_away", "tries", "stays"), [(True, 0, True), (False, 0, True), (False, 5, False)])
 def test_an_unfetched_copy_outlives_a_few_failed_writes(storage_away: bool, tries: int, stays: bool) -> None:
-    given = replace(REPLACED, stage=Stage.SAVING, checkpointing=replace(REPLACED.checkpointing, last_tries=tries))
-    given = given.with_roster(vacate=VACATE, refusal="its last checkpoint could not be written")
-    failed = Failed(SaveCheckpoint(GENERATION, 39, last=True), "cannot write", storage_away=storage_away)
-    after = decide(given, AgentSeen(0, status(0)), results=(failed,)).group
-    assert (after.stage is Stage.STOPPING and after.result.outcome is None) is stays
+    given = replace(REPLACED, stage=CoordinatorState.SAVING, checkpointing=replace(REPLACED.checkpointing, last_tries=tries))
+    given = given.with_membership(vacate=VACATE, refusal="its last checkpoint could not be written")
+    failed = TaskFailed(SaveCheckpoint(GENERATION, 39, last=True), "cannot write", storage_away=storage_away)
+    after = decide(given, AgentObservation(0, status(0)), results=(failed,)).group
+    assert (after.stage is CoordinatorState.STOPPING and after.result.outcome is None) is stays
     assert any("try to get it again" in event.message and "cannot write" in event.message for event in after.log.events) is stays
 
 
 @pytest.mark.parametrize(("tries", "tries_again"), [(0, True), (5, False)])
 def test_a_holder_writes_again_while_no_node_comes(tries: int, tries_again: bool) -> None:
-    given = replace(STOPPED, stage=Stage.SAVING, checkpointing=replace(STOPPED.checkpointing, last_tries=tries))
-    failed = Failed(SaveCheckpoint(GENERATION, 39, last=True), "cannot write")
-    waiting = decide(given.with_roster(leaving=(PLACE,)), LOST, results=(failed,)).group
-    later = decide_group(waiting, look(LOST, others=(AgentSeen(1, status(1, copy=CopyStatus(39))),)), NOW + 100).group
+    given = replace(STOPPED, stage=CoordinatorState.SAVING, checkpointing=replace(STOPPED.checkpointing, last_tries=tries))
+    failed = TaskFailed(SaveCheckpoint(GENERATION, 39, last=True), "cannot write")
+    waiting = decide(given.with_membership(leaving=(PLACE,)), LOST, results=(failed,)).group
+    later = decide_group(waiting, look(LOST, others=(AgentObservation(1, status(1, copy=CopyStatus(39))),)), NOW + 100).group
     assert (waiting.result.outcome, later.checkpointing.last_problem is None) == (None, tries_again)
 
 
 def test_a_second_replacement_still_depends_on_the_holder() -> None:
-    given = replace(REPLACED, stage=Stage.REPLACING).with_roster(draining=frozenset({0}), spares=(Spare(NodePlace(2, "n2"), None),))
-    after = decide_group(given, look(status(0), others=(AgentSeen(2, status(2)), holder())), NOW).group
+    given = replace(REPLACED, stage=CoordinatorState.REPLACING).with_membership(
+        draining=frozenset({0}), spares=(SpareNode(NodePlace(2, "n2"), None),)
+    )
+    after = decide_group(given, look(status(0), others=(AgentObservation(2, status(2)), holder())), NOW).group
     assert (after.spec.lineup, after.depends_on_holder) == ((2,), True)
 
 
 def test_a_job_that_must_make_room_saves_its_copy_when_the_replacement_is_lost_too() -> None:
-    assert decide(REPLACED.with_roster(vacate=VACATE), LOST).group.stage is Stage.SAVING
+    assert decide(REPLACED.with_membership(vacate=VACATE), LOST).group.stage is CoordinatorState.SAVING
 
 
 @pytest.mark.parametrize("is_ready", [False, True])
 def test_a_silent_holder_is_kept_until_a_replacement_is_ready(is_ready: bool) -> None:
-    spare = Spare(NodePlace(2, "n2"), None if is_ready else NOW)
-    given = replace(STOPPED, stage=Stage.REPLACING).with_roster(leaving=(PLACE,), spares=(spare,))
-    others = (AgentSeen(2, status(2, ready=is_ready)), replace(holder(), missing_since=NOW - 100))
+    spare = SpareNode(NodePlace(2, "n2"), None if is_ready else NOW)
+    given = replace(STOPPED, stage=CoordinatorState.REPLACING).with_membership(leaving=(PLACE,), spares=(spare,))
+    others = (AgentObservation(2, status(2, ready=is_ready)), replace(holder(), missing_since=NOW - 100))
     assert (PLACE in decide_group(given, look(LOST, others=others), NOW).group.members) is not is_ready
 
 
 def test_a_copy_that_cannot_be_saved_waits_for_the_node_that_is_coming() -> None:
-    given = replace(STOPPED, stage=Stage.SAVING, checkpointing=replace(STOPPED.checkpointing, last_problem="its agent died"))
-    given = given.with_roster(leaving=(PLACE,), spares=(Spare(NodePlace(2, "n2"), NOW),))
+    given = replace(STOPPED, stage=CoordinatorState.SAVING, checkpointing=replace(STOPPED.checkpointing, last_problem="its agent died"))
+    given = given.with_membership(leaving=(PLACE,), spares=(SpareNode(NodePlace(2, "n2"), NOW),))
     after = decide(given, LOST, holder(problem="full")).group
-    assert (after.stage, after.result.outcome, after.roster.needs_copy) == (Stage.REPLACING, None, True)
+    assert (after.stage, after.result.outcome, after.roster.needs_copy) == (CoordinatorState.REPLACING, None, True)
 
 
 @pytest.mark.parametrize(("calm_s", "shunned_s"), [(4000, 3600), (8000, 30)])
@@ -184,22 +193,23 @@ def test_old_failures_of_holders_are_forgotten(calm_s: float, shunned_s: float) 
 
 
 def test_ranks_from_a_copy_without_samples_count_as_uncompared() -> None:
-    given = replace(STOPPED, spec=spec(1, processes_per_node=2)).with_roster(leaving=(PLACE,))
+    given = replace(STOPPED, spec=spec(1, processes_per_node=2)).with_membership(leaving=(PLACE,))
     assert is_uncompared(given, look(LOST, others=(holder(),)), 39)
 
 
 @pytest.mark.parametrize(
-    ("has_spare", "problem", "stage"), [(True, None, Stage.REPLACING), (False, None, Stage.SAVING), (True, "full", Stage.SAVING)]
+    ("has_spare", "problem", "stage"),
+    [(True, None, CoordinatorState.REPLACING), (False, None, CoordinatorState.SAVING), (True, "full", CoordinatorState.SAVING)],
 )
-def test_a_withdrawn_last_copy_is_restored_or_saved(has_spare: bool, problem: str | None, stage: Stage) -> None:
-    given = STOPPED.with_roster(short_since=NOW - 5, spares=(Spare(NodePlace(2, "n1"), NOW),) * has_spare)
+def test_a_withdrawn_last_copy_is_restored_or_saved(has_spare: bool, problem: str | None, stage: CoordinatorState) -> None:
+    given = STOPPED.with_membership(short_since=NOW - 5, spares=(SpareNode(NodePlace(2, "n1"), NOW),) * has_spare)
     after = decide(given, LOST, holder(problem=problem), grant=Grant()).group
-    assert (after.stage, node_report(after).needs_copy) == (stage, True)
+    assert (after.stage, build_node_report(after).needs_copy) == (stage, True)
 
 
 @pytest.mark.parametrize("leaving", [(), (PLACE,)], ids=["at once", "later"])
 def test_the_job_says_when_both_nodes_are_lost(leaving: tuple[NodePlace, ...]) -> None:
-    given = STOPPED.with_stored(checkpoints=(committed(30),)).with_roster(leaving=leaving)
+    given = STOPPED.with_stored(checkpoints=(committed(30),)).with_membership(leaving=leaving)
     decision = decide(given, LOST, replace(holder(), node_lost=True))
     assert (decision.reason, said(decision)) == ("NodeLost", ["StateUnusable"])
     assert decision.group.log.events[0].message.endswith("so it goes back to the checkpoint of step 30")
@@ -211,4 +221,4 @@ def test_the_job_says_when_both_nodes_are_lost(leaving: tuple[NodePlace, ...]) -
     ids=["cut off", "died", "just died", "answered later", "another agent"],
 )
 def test_the_holder_witnesses_the_end_of_the_ranks(end: AgentEnd | None, is_over: bool) -> None:
-    assert losses(COPIED, look(LOST, others=(holder(sender_end=end),)), NOW)[0].ranks_ended is is_over
+    assert find_lost_nodes(COPIED, look(LOST, others=(holder(sender_end=end),)), NOW)[0].ranks_ended is is_over

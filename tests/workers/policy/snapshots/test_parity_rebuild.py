@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import Source
 from tests.workers.make import NOW, group, held, look, spec, status
-from workers.contract.agent_messages import AgentStatus, Copy, FetchStatus, HeldParity, Rebuild, RestoreOrder
-from workers.policy.model.group import Stage
-from workers.policy.snapshots.restore_plan import plan_fetches, rebuilds, report_gone, without_storage
+from workers.contract.agent_messages import AgentStatus, FetchStatus, HeldParity, RebuildPlan, RestoreOrder, SnapshotCopy
+from workers.policy.model.group import CoordinatorState
+from workers.policy.snapshots.restore_plan import find_state_in_memory, plan_fetches, plan_rebuilds, report_lost_state
 
-PORTS = [InboxAddress("host", number, "token") for number in range(6)]
+PORTS = [PeerAddress("host", number, "token") for number in range(6)]
 A, B, C, D = PORTS[:4]
 
 
@@ -42,32 +42,34 @@ def six(*changed: AgentStatus) -> list[AgentStatus]:
         pytest.param(six(new(0), new(2)), None, id="two nodes of a group"),
         pytest.param(six(new(0), node(2, parity=())), None, id="a holder lacks its parity"),
         pytest.param(six(new(0), node(2, steps=(40,))), None, id="a holder lacks its own part"),
-        pytest.param(six(new(0), replace(node(2, steps=()), copies=(Copy(2, 39, True, 6),))), 39, id="it has that as a copy"),
+        pytest.param(six(new(0), replace(node(2, steps=()), copies=(SnapshotCopy(2, 39, True, 6),))), 39, id="it has that as a copy"),
     ],
 )
 def test_newest_step_that_parity_completes(nodes: list[AgentStatus], step: int | None) -> None:
-    restore = without_storage(group(Stage.LOCATING, given=spec(6)), look(*nodes))
+    restore = find_state_in_memory(group(CoordinatorState.LOCATING, given=spec(6)), look(*nodes))
     assert restore == (step and RestoreOrder(Source.PEER, step, pending=True))
 
 
 def test_a_rank_gets_its_parity_as_a_source_also_if_its_own_part_seems_sound() -> None:
-    launched = group(Stage.TRAINING, given=spec(6), restore=RestoreOrder(Source.PEER, 39, pending=True))
+    launched = group(CoordinatorState.TRAINING, given=spec(6), restore=RestoreOrder(Source.PEER, 39, pending=True))
     plan = plan_fetches(launched, look(*six(new(0))))
-    assert plan[0][0].own == (Rebuild((PORTS[4], C), ((2, C), (4, PORTS[4]))),)
+    assert plan[0][0].own == (RebuildPlan((PORTS[4], C), ((2, C), (4, PORTS[4]))),)
     assert [len(plan[index][0].own) for index in range(6)] == [1, 1, 0, 1, 0, 1]
 
 
 def test_a_mirror_needs_no_other_rank_and_stripes_of_other_groups_do_not_mix() -> None:
-    assert rebuilds([(B, (0,))], {}, {0}) == {0: Rebuild((B,), ())}
-    assert rebuilds([(B, (None, 0)), (C, (0, 1))], {1: B}, {0}) == {0: Rebuild((C, B), ((1, B),))}
-    assert rebuilds([(B, (0, 2)), (C, (1, 0, 3)), (D, (1, 2, 0))], {1: B, 2: C, 3: D}, {0}) == {}
+    assert plan_rebuilds([(B, (0,))], {}, {0}) == {0: RebuildPlan((B,), ())}
+    assert plan_rebuilds([(B, (None, 0)), (C, (0, 1))], {1: B}, {0}) == {0: RebuildPlan((C, B), ((1, B),))}
+    assert plan_rebuilds([(B, (0, 2)), (C, (1, 0, 3)), (D, (1, 2, 0))], {1: B, 2: C, 3: D}, {0}) == {}
 
 
 @pytest.mark.parametrize(
     ("lost", "why"), [(six(new(0), new(2)), "Two nodes of one parity group"), (six(new(0), node(2, parity=())), "That state")]
 )
 def test_the_event_says_why_parity_did_not_help(lost: list[AgentStatus], why: str) -> None:
-    (event,) = report_gone(group(Stage.LOCATING, given=spec(6)), look(*lost), NOW, RestoreOrder(Source.STORAGE, 20)).log.events
+    (event,) = report_lost_state(
+        group(CoordinatorState.LOCATING, given=spec(6)), look(*lost), NOW, RestoreOrder(Source.STORAGE, 20)
+    ).log.events
     assert f"so the job goes back to the checkpoint of step 20. {why}" in event.message
 
 
@@ -75,6 +77,6 @@ def test_the_event_does_not_name_a_survivor_that_had_not_copied_the_newest_step(
     """The safe step is that of the checkpoint."""
     nodes = six(new(0), new(2), node(1, steps=(39,)))
     seen = look(*(replace(one, holdings=tuple(replace(h, step=42) if h.step == 40 else h for h in one.holdings)) for one in nodes))
-    (event,) = report_gone(group(Stage.LOCATING, given=spec(6)), seen, NOW, RestoreOrder(Source.STORAGE, 39)).log.events
+    (event,) = report_lost_state(group(CoordinatorState.LOCATING, given=spec(6)), seen, NOW, RestoreOrder(Source.STORAGE, 39)).log.events
     assert event.message.startswith("no node has the state of ranks 0, 2 at step 42")
     assert "Two nodes of one parity group" in event.message

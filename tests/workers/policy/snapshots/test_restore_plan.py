@@ -7,21 +7,21 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import Source
 from tests.workers.make import NOW, committed, found, group, held, idle, look, said, short, spec, status, with_memory
-from workers.contract.agent_messages import AgentStatus, Copy, Fetch, FetchStatus, Holder, RestoreOrder
-from workers.policy.model.actions import Launch, ReadCatalog, StageCheckpoint
-from workers.policy.model.group import Stage
-from workers.policy.model.observation import AgentSeen, Observation
+from workers.contract.agent_messages import AgentStatus, FetchPlan, FetchStatus, RestoreOrder, SnapshotCopy, SnapshotHolder
+from workers.policy.model.actions import LaunchGeneration, ReadCatalog, StageCheckpoint
+from workers.policy.model.group import CoordinatorState
+from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.recovery.restore_choice import STORAGE_S
 from workers.policy.restart import decide_group
-from workers.policy.snapshots.restore_plan import SOURCES, plan_fetches, without_storage
+from workers.policy.snapshots.restore_plan import SOURCES, find_state_in_memory, plan_fetches
 
 
 def node(index: int, *holdings: Any, copies: tuple[tuple[int, int], ...] = (), kept: tuple[int, ...] = (), **changes: Any) -> AgentStatus:
     """One rank per node. ``copies``: (rank, step) held for a neighbor; ``kept``: steps of which it has a whole copy of its own rank."""
-    all_copies = (*(Copy(r, s, False, 2) for r, s in copies), *(Copy(index, s, True, 2) for s in kept))
+    all_copies = (*(SnapshotCopy(r, s, False, 2) for r, s in copies), *(SnapshotCopy(index, s, True, 2) for s in kept))
     return status(index, holdings=holdings, copies=all_copies, **changes)
 
 
@@ -51,12 +51,12 @@ LARGE = look(node(0, large(0, 39), large(0, 40)), node(1, large(1, 39), large(1,
         (with_memory((40,), (39,)), None),
         (with_memory((40,), ()), None),
         (with_memory((), ()), None),
-        (look(status(0, holdings=(held(0, 40),)), AgentSeen(1, None)), None),
+        (look(status(0, holdings=(held(0, 40),)), AgentObservation(1, None)), None),
         (look(status(0, holdings=(held(0, 40), held(0, 39))), status(1, holdings=(held(1, 40, valid=False), held(1, 39)))), 39),
     ],
 )
-def test_newest_step_that_all_ranks_hold(seen: Observation, step: int | None) -> None:
-    assert without_storage(group(Stage.LOCATING), seen) == (step and memory(step))
+def test_newest_step_that_all_ranks_hold(seen: GroupObservation, step: int | None) -> None:
+    assert find_state_in_memory(group(CoordinatorState.LOCATING), seen) == (step and memory(step))
 
 
 @pytest.mark.parametrize(
@@ -75,31 +75,31 @@ def test_newest_step_that_all_ranks_hold(seen: Observation, step: int | None) ->
         pytest.param(WIPED, peer(20), id="a node lost its memory"),
         pytest.param(look(node(0, kept=(20, 40), copies=((1, 20),)), node(1, kept=(20,))), peer(20), id="only copies"),
         pytest.param(look(node(0, held(0, 40), kept=(40,)), node(1, held(1, 39))), None, id="no neighbor has it"),
-        pytest.param(look(node(0, kept=(20,), copies=((1, 20),)), AgentSeen(1, None)), peer(20), id="the agent said nothing yet"),
+        pytest.param(look(node(0, kept=(20,), copies=((1, 20),)), AgentObservation(1, None)), peer(20), id="the agent said nothing yet"),
         pytest.param(idle(), None, id="no memory"),
     ],
 )
-def test_what_nodes_can_make_whole_together(seen: Observation, restore: RestoreOrder | None) -> None:
-    assert without_storage(group(Stage.LOCATING), seen) == restore
+def test_what_nodes_can_make_whole_together(seen: GroupObservation, restore: RestoreOrder | None) -> None:
+    assert find_state_in_memory(group(CoordinatorState.LOCATING), seen) == restore
 
 
-def plan(*agents: AgentStatus, **changes: Any) -> dict[int, tuple[Fetch, ...]]:
+def plan(*agents: AgentStatus, **changes: Any) -> dict[int, tuple[FetchPlan, ...]]:
     seen = look(*(replace(a, inbox=port(a.index), fetch=a.fetch or FetchStatus()) for a in agents))
-    return plan_fetches(group(Stage.TRAINING, given=spec(len(agents), **changes), restore=peer(40)), seen)
+    return plan_fetches(group(CoordinatorState.TRAINING, given=spec(len(agents), **changes), restore=peer(40)), seen)
 
 
-def port(index: int) -> InboxAddress:
-    return InboxAddress(f"10.0.0.{index}", 1, "token")
+def port(index: int) -> PeerAddress:
+    return PeerAddress(f"10.0.0.{index}", 1, "token")
 
 
-def holder(index: int, rank: int) -> Holder:
-    return Holder(index, rank, port(index))
+def holder(index: int, rank: int) -> SnapshotHolder:
+    return SnapshotHolder(index, rank, port(index))
 
 
 def test_each_node_learns_only_the_sources_of_its_own_ranks() -> None:
     assert plan(node(0, held(0, 40), copies=((1, 40),)), node(1)) == {
-        0: (Fetch(0, (), ()),),
-        1: (Fetch(1, (holder(0, 1),), (holder(0, 0),)),),
+        0: (FetchPlan(0, (), ()),),
+        1: (FetchPlan(1, (holder(0, 1),), (holder(0, 0),)),),
     }
     assert list(plan(node(0, held(0, 40), fetch=FetchStatus(done=True)), node(1))) == [1]
 
@@ -109,16 +109,16 @@ def test_ranks_of_the_same_local_number_stand_in_for_each_other() -> None:
     first = status(0, holdings=(held(0, 40, shared=False), held(1, 40)))
     second = status(1, holdings=(held(2, 40), held(3, 40, shared=False)))
     assert plan(first, second, processes_per_node=2) == {
-        0: (Fetch(0, (), (holder(1, 2),)), Fetch(1, (), ())),
-        1: (Fetch(2, (), ()), Fetch(3, (), (holder(0, 1),))),
+        0: (FetchPlan(0, (), (holder(1, 2),)), FetchPlan(1, (), ())),
+        1: (FetchPlan(2, (), ()), FetchPlan(3, (), (holder(0, 1),))),
     }
 
 
 def test_a_resize_loses_no_old_rank_if_one_node_is_done_before_the_other_gets_its_order() -> None:
-    before = group(Stage.TRAINING, given=spec(2), restore=replace(peer(40), world_size=8))
-    waiting = [status(index, copies=(Copy(index, 40, True, 8),), fetch=FetchStatus()) for index in (0, 1)]
+    before = group(CoordinatorState.TRAINING, given=spec(2), restore=replace(peer(40), world_size=8))
+    waiting = [status(index, copies=(SnapshotCopy(index, 40, True, 8),), fetch=FetchStatus()) for index in (0, 1)]
     first = [fetch.rank for fetch in plan_fetches(before, look(*waiting))[1]]
-    done = status(1, copies=tuple(Copy(rank, 40, rank == 1, 8) for rank in first), fetch=FetchStatus(done=True))
+    done = status(1, copies=tuple(SnapshotCopy(rank, 40, rank == 1, 8) for rank in first), fetch=FetchStatus(done=True))
     second = [fetch.rank for fetch in plan_fetches(before, look(waiting[0], done))[0]]
     assert sorted(first + second) == [*range(8)]
 
@@ -131,25 +131,44 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
 @pytest.mark.parametrize(
     ("seen", "changes", "stage", "actions", "reason"),
     [
-        pytest.param(REPAIR, {}, Stage.LAUNCHING, (Launch(4, peer(40), 41),), "Launching", id="repair"),
-        pytest.param(LARGE, {"unfetched": (40,)}, Stage.LAUNCHING, (Launch(4, memory(39, True), 41),), "Launching", id="it was damaged"),
+        pytest.param(REPAIR, {}, CoordinatorState.LAUNCHING, (LaunchGeneration(4, peer(40), 41),), "Launching", id="repair"),
+        pytest.param(
+            LARGE,
+            {"unfetched": (40,)},
+            CoordinatorState.LAUNCHING,
+            (LaunchGeneration(4, memory(39, True), 41),),
+            "Launching",
+            id="it was damaged",
+        ),
         pytest.param(
             REPAIR,
             {"unfetched": (40,)},
-            Stage.LAUNCHING,
-            (Launch(4, RestoreOrder(Source.MEMORY, 39), 41),),
+            CoordinatorState.LAUNCHING,
+            (LaunchGeneration(4, RestoreOrder(Source.MEMORY, 39), 41),),
             "Launching",
             id="the repair failed before",
         ),
-        pytest.param(WIPED, {}, Stage.LAUNCHING, (Launch(4, peer(20), 41),), "Launching", id="from the neighbor"),
-        pytest.param(WIPED, {"checkpoints": (committed(20),)}, Stage.LAUNCHING, (Launch(4, peer(20), 41),), "Launching", id="tie"),
+        pytest.param(WIPED, {}, CoordinatorState.LAUNCHING, (LaunchGeneration(4, peer(20), 41),), "Launching", id="from the neighbor"),
         pytest.param(
-            WIPED, {"checkpoints": (committed(30),)}, Stage.LOCATING, (ReadCatalog(NOW - 10),), "ReadingCatalog", id="storage may be newer"
+            WIPED,
+            {"checkpoints": (committed(20),)},
+            CoordinatorState.LAUNCHING,
+            (LaunchGeneration(4, peer(20), 41),),
+            "Launching",
+            id="tie",
+        ),
+        pytest.param(
+            WIPED,
+            {"checkpoints": (committed(30),)},
+            CoordinatorState.LOCATING,
+            (ReadCatalog(NOW - 10),),
+            "ReadingCatalog",
+            id="storage may be newer",
         ),
         pytest.param(
             look(*(a.status for a in WIPED.agents if a.status), catalog=(found(30), found(20))),
             {"checkpoints": (committed(30),)},
-            Stage.STAGING,
+            CoordinatorState.STAGING,
             (StageCheckpoint(found(30).url),),
             "ReadingCheckpoint",
             id="storage is newer",
@@ -157,23 +176,25 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
         pytest.param(
             look(*(a.status for a in WIPED.agents if a.status), catalog=(found(30, "torn"), found(10))),
             {"checkpoints": (committed(30),)},
-            Stage.LAUNCHING,
-            (Launch(4, peer(20), 41),),
+            CoordinatorState.LAUNCHING,
+            (LaunchGeneration(4, peer(20), 41),),
             "Launching",
             id="the newer one in storage is torn",
         ),
         pytest.param(
             look(*(a.status for a in WIPED.agents if a.status), catalog=(found(10),)),
             {"unfetched": (20,)},
-            Stage.STAGING,
+            CoordinatorState.STAGING,
             (StageCheckpoint(found(10).url),),
             "ReadingCheckpoint",
             id="the fetch failed, an older one from storage",
         ),
     ],
 )
-def test_the_freshest_state_is_taken(seen: Observation, changes: dict[str, Any], stage: Stage, actions: Any, reason: str) -> None:
-    assert short(decide_group(group(Stage.LOCATING, **changes), seen, NOW)) == (stage, actions, reason)
+def test_the_freshest_state_is_taken(
+    seen: GroupObservation, changes: dict[str, Any], stage: CoordinatorState, actions: Any, reason: str
+) -> None:
+    assert short(decide_group(group(CoordinatorState.LOCATING, **changes), seen, NOW)) == (stage, actions, reason)
 
 
 @pytest.mark.parametrize(
@@ -185,7 +206,7 @@ def test_the_freshest_state_is_taken(seen: Observation, changes: dict[str, Any],
     ],
 )
 def test_an_event_names_the_ranks_whose_state_is_gone(steps: tuple[tuple[int, ...], ...], text: str | None) -> None:
-    before = group(Stage.LOCATING, given=spec(5), incarnations={index: f"i{index}" for index in range(5)})
+    before = group(CoordinatorState.LOCATING, given=spec(5), incarnations={index: f"i{index}" for index in range(5)})
     events = decide_group(before, with_memory(*steps, catalog=()), NOW).group.log.events
     assert [e.message.partition(". ")[0] for e in events if e.reason == "StateUnusable"] == ([text] if text else [])
 
@@ -193,22 +214,26 @@ def test_an_event_names_the_ranks_whose_state_is_gone(steps: tuple[tuple[int, ..
 @pytest.mark.parametrize(
     ("seen", "stage", "actions"),
     [
-        (with_memory((20,), (20,), catalog_problem="EIO"), Stage.LAUNCHING, (Launch(4, RestoreOrder(Source.MEMORY, 20), 41),)),
+        (
+            with_memory((20,), (20,), catalog_problem="EIO"),
+            CoordinatorState.LAUNCHING,
+            (LaunchGeneration(4, RestoreOrder(Source.MEMORY, 20), 41),),
+        ),
         (
             look(*(a.status for a in WIPED.agents if a.status), catalog_problem="EIO"),
-            Stage.LAUNCHING,
-            (Launch(4, peer(20), 41),),
+            CoordinatorState.LAUNCHING,
+            (LaunchGeneration(4, peer(20), 41),),
         ),
     ],
 )
-def test_an_older_state_in_memory_is_taken_where_storage_stays_away(seen: Observation, stage: Stage, actions: Any) -> None:
+def test_an_older_state_in_memory_is_taken_where_storage_stays_away(seen: GroupObservation, stage: CoordinatorState, actions: Any) -> None:
     newer = (committed(30),)
-    soon = decide_group(group(Stage.LOCATING, NOW - STORAGE_S + 1, checkpoints=newer), seen, NOW)
-    assert short(soon) == (Stage.LOCATING, (ReadCatalog(NOW - STORAGE_S + 1),), "ReadingCatalog")
-    late = decide_group(group(Stage.LOCATING, NOW - STORAGE_S - 1, checkpoints=newer), seen, NOW)
+    soon = decide_group(group(CoordinatorState.LOCATING, NOW - STORAGE_S + 1, checkpoints=newer), seen, NOW)
+    assert short(soon) == (CoordinatorState.LOCATING, (ReadCatalog(NOW - STORAGE_S + 1),), "ReadingCatalog")
+    late = decide_group(group(CoordinatorState.LOCATING, NOW - STORAGE_S - 1, checkpoints=newer), seen, NOW)
     assert short(late)[:2] == (stage, actions)
     assert said(late) == ["StorageUnavailable"]
     stuck = decide_group(
-        group(Stage.STAGING, NOW - 601, checkpoints=newer, restore=RestoreOrder(Source.STORAGE, 30, found(30).url)), seen, NOW
+        group(CoordinatorState.STAGING, NOW - 601, checkpoints=newer, restore=RestoreOrder(Source.STORAGE, 30, found(30).url)), seen, NOW
     )
     assert short(stuck)[:2] == (stage, actions)

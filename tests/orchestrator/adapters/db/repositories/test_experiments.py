@@ -8,7 +8,7 @@ import pytest
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.model.states import JobState
-from orchestrator.services.jobs.experiments import Reports
+from orchestrator.services.jobs.experiments import ReportService
 from tests.orchestrator.core.experiments.conftest import Lab
 
 pytestmark = pytest.mark.slow
@@ -24,7 +24,7 @@ def test_a_sweep_from_its_limit_to_its_retry_and_deletion(store: SqlStore, tmp_p
     lab.service.cancel(sweep.id, force=True)
     assert lab.until(child).reason == "ParentEnded"
     retry = lab.until(lab.submission.retry(sweep.id)[0])
-    assert Reports(store, lab.costs, lab.measurements).report(retry, 3)["data"]["best"]["values"] == {"X": "5"}
+    assert ReportService(store, lab.costs, lab.measurements).report(retry, 3)["data"]["best"]["values"] == {"X": "5"}
     assert store.ledger.failures(0.0, lab.clock.now())[1] > 0
     for job in (retry, sweep):
         lab.deletion.delete(job.id)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from orchestrator.adapters.db.statements import KEPT_COMMIT_EVENTS
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.actions import JobStep
-from orchestrator.core.insights.feed import OVERVIEW_ROWS, FeedItem, Summary, Topic, rank_overview
-from orchestrator.core.model.entities import Event
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.insights.feed import OVERVIEW_ROWS, FeedCounts, FeedItem, FeedTopic, rank_overview
+from orchestrator.core.model.entities import JobEvent
 from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import NodeEvent
+from orchestrator.core.nodes.records import NodeEventRecord
 from orchestrator.principal import Principal
 from tests.orchestrator import make
 
@@ -17,33 +17,33 @@ from tests.orchestrator import make
 def test_pages_hold_each_visible_event_once_in_the_order_of_time(store: SqlStore) -> None:
     for project in ("own", "foreign"):
         job = make.job(JobState.SUCCEEDED, f"job-{project}", project=project, ended_at=9.0)
-        store.add_job(job, Event(job.id, 1.0, "Submitted", ""), None, "")
+        store.add_job(job, JobEvent(job.id, 1.0, "Submitted", ""), None, "")
         events = [(9.0, "Completed"), (5.0, "Failure"), (5.0, "Recovered"), (2.0, "Preempted")]  # reports may arrive late
-        store.save_step(JobStep(job, None, tuple(Event(job.id, at, reason, "") for at, reason in events)), 0)
+        store.save_step(JobUpdate(job, None, tuple(JobEvent(job.id, at, reason, "") for at, reason in events)), 0)
     history = [(3.0, "NodeJoined"), (5.0, "NodeLost"), (5.0, "NodeCordoned")]
-    store.nodes.save(NodePlan(events=[NodeEvent("n1", at, reason, "") for at, reason in history]), None)
+    store.nodes.save(NodePlan(events=[NodeEventRecord("n1", at, reason, "") for at, reason in history]), None)
     feed = store.queries(Principal("ann", "ann", projects=frozenset({"own"}))).feed
     for healthy in ([], ["n1"]):
         over = {item.reason for item in rank_overview(feed.list_trouble(0.0, healthy)) if item.is_over}
         assert over == ({"Failure", "NodeLost", "NodeCordoned"} if healthy else {"Failure"})
 
-    def read(topics: list[Topic] | None, limit: int, cursor: str | None = None) -> list[str]:
+    def read(topics: list[FeedTopic] | None, limit: int, cursor: str | None = None) -> list[str]:
         items, following = feed.page(topics, limit, cursor)
         return [item.reason for item in items] + (read(topics, limit, following) if following else [])
 
     notable = ["Completed", "Recovered", "Failure", "NodeCordoned", "NodeLost", "Preempted"]
-    assert read([*Topic], 1) == read([*Topic], 4) == notable
+    assert read([*FeedTopic], 1) == read([*FeedTopic], 4) == notable
     assert read(None, 2) == [*notable[:-1], "NodeJoined", "Preempted", "Submitted"]
-    assert (read([Topic.NODES], 9), read([Topic.ENDS], 9)) == (notable[3:5], ["Completed"])
-    assert feed.summary(4.0) == Summary({"SUCCEEDED": 1}, {"Completed": 1, "Failure": 1, "Recovered": 1}, 1)
-    assert store.feed.summary(0.0).count(Topic.PREEMPTIONS) == 2
+    assert (read([FeedTopic.NODES], 9), read([FeedTopic.ENDS], 9)) == (notable[3:5], ["Completed"])
+    assert feed.summary(4.0) == FeedCounts({"SUCCEEDED": 1}, {"Completed": 1, "Failure": 1, "Recovered": 1}, 1)
+    assert store.feed.summary(0.0).count(FeedTopic.PREEMPTIONS) == 2
 
 
 def test_a_job_keeps_only_its_newest_events_about_commits(store: SqlStore) -> None:
     for name, commits in (("short", 2), ("long", KEPT_COMMIT_EVENTS + 2)):
         job = make.job(JobState.RUNNING, f"job-{name}")
-        store.add_job(job, Event(job.id, 1.0, "Submitted", ""), None, "")
-        store.save_step(JobStep(job, None, tuple(Event(job.id, 2.0, "CheckpointCommitted", f"{name} {n}") for n in range(commits))), 0)
+        store.add_job(job, JobEvent(job.id, 1.0, "Submitted", ""), None, "")
+        store.save_step(JobUpdate(job, None, tuple(JobEvent(job.id, 2.0, "CheckpointCommitted", f"{name} {n}") for n in range(commits))), 0)
     kept = [item.message for item in store.feed.page(None, 2 * KEPT_COMMIT_EVENTS, None)[0]]
     assert (len(kept), kept[-5:]) == (KEPT_COMMIT_EVENTS + 4, ["long 2", "short 1", "short 0", "", ""])
 

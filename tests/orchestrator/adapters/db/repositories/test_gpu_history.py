@@ -7,7 +7,7 @@ import math
 import pytest
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
+from orchestrator.core.nodes.plan import NodePlan, NodePlanInput, plan_nodes
 from tests.orchestrator import make
 from tests.orchestrator.adapters.db.placed_jobs import DONE, NODES, Placed, sheet
 from tests.orchestrator.adapters.db.values import FENCE
@@ -17,7 +17,7 @@ from workers.contract.health import GpuUsage, Usage
 @pytest.mark.slow
 def test_a_history_skips_absurd_readings_and_ends_with_its_owner(store: SqlStore) -> None:
     placed = Placed(store)
-    world = NodeWorld({}, NODES, store.nodes.alarms(), set(), {}, [], {}, {}, {})
+    world = NodePlanInput({}, NODES, store.nodes.alarms(), set(), {}, [], {}, {}, {})
     store.nodes.save(plan_nodes(world, make.NOW), FENCE)
     readings = (40.0, math.nan, math.inf, -1.0, 1e300)
     gpus = tuple(GpuUsage(index, "H100", busy_percent=busy, job_id=placed.id) for index, busy in enumerate(readings))

@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.ledger.idle_gpus import Capacity, count_gpus
+from orchestrator.core.ledger.idle_gpus import GpuCapacity, count_gpus
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model.entities import NodeState, Wish, World
-from orchestrator.core.model.periods import HOUR, Meter
+from orchestrator.core.model.entities import ClusterView, NodeState, Wish
+from orchestrator.core.model.periods import HOUR, AttemptMeter
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.records import DAY
 from orchestrator.loop.node_pass import CapacityMeter
-from orchestrator.services.jobs.results.costs import Costs
+from orchestrator.services.jobs.results.costs import CostService
 from tests.orchestrator import make
 from tests.simulation.clock import SimClock
 
@@ -28,25 +28,25 @@ MIDNIGHT = 1_800_057_600.0  # 2027-01-16
         (NODE, [], (8, 8, 0)),
         (NODE, [HOLDER, HOLDER], (8, 2, 0)),
         (NODE, [replace(HOLDER, state=AttemptState.ENDED)], (8, 8, 0)),
-        (NODE, [replace(HOLDER, meter=Meter(0, (), gone=(0,)))], (8, 8, 0)),
+        (NODE, [replace(HOLDER, meter=AttemptMeter(0, (), gone=(0,)))], (8, 8, 0)),
         (replace(NODE, wish=Wish.DRAINING), [HOLDER], (8, 5, 5)),
         (replace(NODE, state=NodeState.UNREACHABLE), [HOLDER], (0, 0, 0)),
     ],
 )
 def test_which_gpus_are_idle(node, attempts, expected) -> None:
-    assert count_gpus([node], attempts) == {(): Capacity(*expected, watched=1)}
+    assert count_gpus([node], attempts) == {(): GpuCapacity(*expected, watched=1)}
 
 
 def test_only_watched_time_counts_and_each_node_has_its_price(store: SqlStore) -> None:
-    world = World((), {"job": HOLDER}, {}, (NODE, replace(make.node("n2", gpus=4), labels={"pool": "spot"})))
+    world = ClusterView((), {"job": HOLDER}, {}, (NODE, replace(make.node("n2", gpus=4), labels={"pool": "spot"})))
     meter, clock = CapacityMeter(store.nodes), SimClock()
     for second in (*range(-90, 91, 10), *range(600, 731, 10)):  # the server stands still in between
         meter.look(world, 0, MIDNIGHT + second)
     clock.at = MIDNIGHT + 730
     prices = [Price(gpu_hour=2), Price(gpu_hour=1, labels={"pool": "spot"}), Price(gpu_hour=4, valid_from="2027-01-16")]
-    report = Costs(store, clock, prices).idle(MIDNIGHT - HOUR, MIDNIGHT + DAY)
+    report = CostService(store, clock, prices).idle(MIDNIGHT - HOUR, MIDNIGHT + DAY)
     assert {day: idle.watched_s for day, idle in report.days.items()} == {"2027-01-15": 90, "2027-01-16": 220}
     assert (report.total.share, report.unknown_s) == pytest.approx((9 / 12, HOUR + 730 - 310))
     assert report.total.cost == pytest.approx((90 * (5 * 2 + 4) + 220 * (5 * 4 + 4)) / HOUR)
-    partly = Costs(store, clock, prices[1:2]).idle().total
+    partly = CostService(store, clock, prices[1:2]).idle().total
     assert (partly.cost, partly.missing_prices) == (pytest.approx(310 * 4 / HOUR), {"gpu_hour for GPUs of unknown type"})

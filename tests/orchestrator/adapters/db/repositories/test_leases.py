@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine, text
 
-from orchestrator.adapters.db.engine import open_engine, writing
-from orchestrator.adapters.db.repositories.leases import OtherServer, SqlLeases, guard, only_server
+from orchestrator.adapters.db.engine import open_engine, write_transaction
+from orchestrator.adapters.db.repositories.leases import DatabaseInUseError, SqlLeases, guard_lease, lock_sqlite_file
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.wakeups import listening
-from orchestrator.core.lease import foreign
+from orchestrator.adapters.db.wakeups import listen_for_wakeups
+from orchestrator.core.lease import is_foreign_lease
 from orchestrator.core.model.states import AttemptState
 from orchestrator.errors import LeaseLost
-from orchestrator.loop.leadership import Leadership
+from orchestrator.loop.leadership import LeaderElector
 from tests.orchestrator.adapters.db.values import full_step, new_job, submitted
 
 
@@ -29,9 +29,9 @@ class Clock:
         return self.at
 
 
-def servers(engine: Engine) -> tuple[Leadership, Leadership, Clock]:
+def servers(engine: Engine) -> tuple[LeaderElector, LeaderElector, Clock]:
     clock = Clock()
-    first, second = (Leadership(SqlLeases(engine), name, "here", threading.Event(), monotonic=clock) for name in ("a", "b"))
+    first, second = (LeaderElector(SqlLeases(engine), name, "here", threading.Event(), monotonic=clock) for name in ("a", "b"))
     return first, second, clock
 
 
@@ -69,7 +69,7 @@ def test_a_leader_that_sleeps_loses_the_lease_and_knows_it_when_it_wakes(engine:
 
 def test_a_lease_that_only_could_not_be_renewed_for_a_while_is_kept(engine: Engine) -> None:
     clock, wake = Clock(), threading.Event()
-    first = Leadership(SqlLeases(engine), "a", "here", wake, monotonic=clock)
+    first = LeaderElector(SqlLeases(engine), "a", "here", wake, monotonic=clock)
     first.beat()
     clock.at += 60
     assert first.fence is None
@@ -81,7 +81,7 @@ def test_a_lease_that_only_could_not_be_renewed_for_a_while_is_kept(engine: Engi
 def test_the_lease_of_another_cluster_is_never_taken(engine: Engine) -> None:
     first, _, clock = servers(engine)
     first.beat()
-    other = Leadership(SqlLeases(engine), "c", "elsewhere", threading.Event(), monotonic=clock)
+    other = LeaderElector(SqlLeases(engine), "c", "elsewhere", threading.Event(), monotonic=clock)
     for _ in range(20):
         clock.at += 1
         other.beat()
@@ -106,8 +106,8 @@ def test_a_server_of_another_cluster_leads_only_when_nothing_may_run_in_the_one_
     first.stop()
     if gone:
         leases.release(leases.lease().fence, cluster_gone=True)
-    assert foreign(leases.lease(), "elsewhere") is not free
-    other = Leadership(leases, "c", "elsewhere", threading.Event(), monotonic=clock)
+    assert is_foreign_lease(leases.lease(), "elsewhere") is not free
+    other = LeaderElector(leases, "c", "elsewhere", threading.Event(), monotonic=clock)
     other.beat()
     assert (other.fence is not None) is free
     second.beat()
@@ -150,8 +150,8 @@ def test_a_lease_cannot_be_taken_while_its_leader_commits_but_can_be_renewed(eng
         assert leases.take(leases.lease(), "b", "here") is not None
         order.append("taken")
 
-    with writing(engine) as connection:
-        guard(connection, mine.fence)
+    with write_transaction(engine) as connection:
+        guard_lease(connection, mine.fence)
         mine = leases.renew(mine, 1.0)
         assert mine is not None
         other = threading.Thread(target=take)
@@ -166,29 +166,29 @@ def test_what_another_server_writes_wakes_this_one(engine: Engine) -> None:
     if engine.dialect.name == "sqlite":
         pytest.skip("SQLite has one server")
     wake, store = threading.Event(), SqlStore(engine)
-    with listening(engine, wake):
+    with listen_for_wakeups(engine, wake):
         assert wake.wait(10)  # it listens
         for number in range(2):
             wake.clear()
             job = new_job(number)
             store.add_job(job, submitted(job), None, "h")
             assert wake.wait(10)
-        with writing(engine) as connection:
+        with write_transaction(engine) as connection:
             connection.execute(text("SELECT 1"))
     engine.dispose()
 
 
 def test_a_sqlite_file_has_one_server(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/keepstep.db"
-    with only_server(url) as sole:
+    with lock_sqlite_file(url) as sole:
         assert sole
         with (
-            pytest.raises(OtherServer, match="SQLite supports only one; to run several servers, set KEEPSTEP_DATABASE_URL"),
-            only_server(url),
+            pytest.raises(DatabaseInUseError, match="SQLite supports only one; to run several servers, set KEEPSTEP_DATABASE_URL"),
+            lock_sqlite_file(url),
         ):
             pass
         open_engine(url).dispose()
-    with only_server(url) as sole:
+    with lock_sqlite_file(url) as sole:
         assert sole
-    with only_server("postgresql://u@h/d") as sole:
+    with lock_sqlite_file("postgresql://u@h/d") as sole:
         assert not sole

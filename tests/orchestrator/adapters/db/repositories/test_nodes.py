@@ -15,11 +15,11 @@ from orchestrator.adapters.db.repositories.leases import SqlLeases
 from orchestrator.adapters.db.repositories.nodes import SqlNodes
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import NODES
-from orchestrator.core.actions import JobStep
-from orchestrator.core.model.entities import Node, World
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.entities import ClusterView, Node
 from orchestrator.core.nodes.availability import apply_cordons
 from orchestrator.core.placement.queue import decide_queue
-from orchestrator.errors import Conflict, LeaseLost
+from orchestrator.errors import LeaseLost, VersionConflictError
 from orchestrator.loop.node_pass import MAX_CALLS, NodePass
 from orchestrator.services.node_service import NodeService
 from tests.orchestrator.adapters.db.values import new_job, submitted
@@ -43,9 +43,9 @@ class Site:
     def restart(self, submit: Any = at_once) -> None:
         self.server = NodePass(SqlNodes(self.engine), self, self.clock, threading.Event(), submit)
 
-    def look(self) -> World:
+    def look(self) -> ClusterView:
         self.clock.at += 1
-        return self.server.run(World((), {}, {}, self.listed), 0)
+        return self.server.run(ClusterView((), {}, {}, self.listed), 0)
 
     def nodes(self) -> tuple[Node, ...]:
         return self.listed
@@ -99,7 +99,7 @@ def test_a_cordon_during_a_pass_is_kept(engine: Engine, known: bool) -> None:
     if known:
         site.look()
     site.meanwhile = lambda: site.service.cordon("n1", "new fan")
-    with pytest.raises(Conflict):
+    with pytest.raises(VersionConflictError):
         site.look()
     assert [n.wish for n in site.look().nodes] == ["schedulable", "cordoned", "schedulable"]
 
@@ -137,7 +137,7 @@ def test_a_damaged_record_keeps_its_cordon(engine: Engine) -> None:
 def test_blame_that_moves_gives_one_strike(engine: Engine, store: SqlStore) -> None:
     site, saved = Site(engine), store.add_job(new_job(0), submitted(new_job(0)), None, "")[0]
     for verdict in ({"kind": FailureClass.UNKNOWN}, {"cause": "node_lost", "blamed_node": "n1"}):
-        saved = store.save_step(JobStep(saved, None, incidents=(failure(saved.id, at=site.clock.at, **verdict),)), 0)
+        saved = store.save_step(JobUpdate(saved, None, incidents=(failure(saved.id, at=site.clock.at, **verdict),)), 0)
         site.look()
         site.look()
     assert {name: len(record.strikes) for name, record in site.store.records().items()} == {"n0": 0, "n1": 1, "n2": 0}
@@ -155,7 +155,7 @@ def test_only_independent_jobs_cordon_a_node(sqlite_store: SqlStore, cause: str,
         new = replace(new_job(number), project=project, user=user)
         saved, _ = sqlite_store.add_job(new, submitted(new), None, "")
         incidents = tuple(failure(saved.id, at=site.clock.at, cause=cause, generation=generation) for generation in range(3))
-        sqlite_store.save_step(JobStep(saved, None, incidents=incidents), 0)
+        sqlite_store.save_step(JobUpdate(saved, None, incidents=incidents), 0)
         site.look()
         site.clock.at += 100
     assert site.look().nodes[0].wish == wish
@@ -170,7 +170,7 @@ def test_a_machine_keeps_its_record_when_it_gets_its_hosts_name(engine: Engine, 
     site.service.cordon(old, "new fan")
     history = site.store.history(old, 100)
     site.listed = (node("head", cpus=0, head=True), node("gpu-1"))
-    assert apply_cordons(World((), {}, {}, site.listed), site.store.records(), 0).nodes[1].wish == "draining"
+    assert apply_cordons(ClusterView((), {}, {}, site.listed), site.store.records(), 0).nodes[1].wish == "draining"
     if person_is_first:
         site.service.check("10.0.0.1", "is it well?")
     assert site.look().nodes[1].wish == "draining"

@@ -8,18 +8,18 @@ from dataclasses import replace
 import pytest
 from sqlalchemy import Engine, text
 
-from orchestrator.adapters.db.engine import writing
-from orchestrator.adapters.db.repositories.notifications import add_notices
+from orchestrator.adapters.db.engine import write_transaction
+from orchestrator.adapters.db.repositories.notifications import add_notifications
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import DAY, NodeEvent
-from orchestrator.core.notifications.digests import Digest
-from orchestrator.core.notifications.messages import Notice
-from orchestrator.core.notifications.receivers import Result, Target
-from orchestrator.errors import Conflict, LeaseLost
+from orchestrator.core.nodes.records import DAY, NodeEventRecord
+from orchestrator.core.notifications.digests import NotificationDigest
+from orchestrator.core.notifications.messages import Notification
+from orchestrator.core.notifications.receivers import DeliveryResult, NotificationReceiver
+from orchestrator.errors import LeaseLost, VersionConflictError
 from tests.orchestrator.adapters.db.values import FENCE, T0, full_step, new_job, submitted
 from workers.contract.messages import NodePlace
 
@@ -27,7 +27,7 @@ from workers.contract.messages import NodePlace
 def add_targets(store: SqlStore, *projects: str) -> None:
     for project in projects:
         store.projects.save(Project(project.replace("*", "other")), ())
-        store.outbox.add_target(Target(project, project, (), "https", "sealed", T0))
+        store.outbox.add_target(NotificationReceiver(project, project, (), "https", "sealed", T0))
 
 
 def received(store: SqlStore) -> dict[str, list[str]]:
@@ -36,7 +36,7 @@ def received(store: SqlStore) -> dict[str, list[str]]:
     for target in store.outbox.targets():
         for notice in store.outbox.pending(target):
             found.setdefault(target.name, []).append(notice.node or notice.event)
-            store.outbox.save_result(target, Digest(notice, (notice,)), Result(T0), FENCE)
+            store.outbox.save_result(target, NotificationDigest(notice, (notice,)), DeliveryResult(T0), FENCE)
     return found
 
 
@@ -44,9 +44,9 @@ def test_a_notice_is_saved_with_its_cause_and_only_the_leader_takes_it(store: Sq
     add_targets(store, "a", "b")
     job = new_job(project="a")
     failing = JobDecision(store.add_job(job, submitted(job), None, "")[0], None, T0)
-    failing.job_is(JobState.FAILED, "UserError", "")
+    failing.set_job_state(JobState.FAILED, "UserError", "")
     store.save_step(failing.step(), FENCE)
-    with pytest.raises(Conflict):
+    with pytest.raises(VersionConflictError):
         store.save_step(failing.step(), FENCE)
     with pytest.raises(LeaseLost):
         store.outbox.distribute(FENCE - 1)
@@ -60,7 +60,7 @@ def test_a_node_concerns_the_projects_that_used_it(store: SqlStore) -> None:
     store.save_step(replace(step, attempt=replace(step.attempt, nodes=(NodePlace(0, "ab12", "gpu-01"),))), FENCE)
 
     def lose(at: float) -> dict[str, list[str]]:
-        store.nodes.save(NodePlan(events=[NodeEvent(name, at, "NodeLost", "") for name in ("gpu-01", "gpu-02", "gpu-07")]), FENCE)
+        store.nodes.save(NodePlan(events=[NodeEventRecord(name, at, "NodeLost", "") for name in ("gpu-01", "gpu-02", "gpu-07")]), FENCE)
         return received(store)
 
     assert lose(T0 + 60) == {"*": ["gpu-01", "gpu-02", "gpu-07"], "ran": ["gpu-01", "gpu-07"]}
@@ -69,8 +69,8 @@ def test_a_node_concerns_the_projects_that_used_it(store: SqlStore) -> None:
 
 def test_a_project_takes_its_targets_along_and_an_old_server_is_heard(store: SqlStore, engine: Engine) -> None:
     add_targets(store, "*", "a")
-    with writing(engine) as connection:
-        add_notices(connection, [Notice(T0, "CostWarning", "", project="a")])
+    with write_transaction(engine) as connection:
+        add_notifications(connection, [Notification(T0, "CostWarning", "", project="a")])
         connection.execute(text("INSERT INTO notices (at, event, text) VALUES (1, 'JobFailed', '')"))
     store.outbox.distribute(FENCE)
     assert sorted(store.outbox.waiting().values()) == [1, 2]

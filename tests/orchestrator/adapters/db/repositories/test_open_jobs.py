@@ -8,9 +8,9 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 from orchestrator.adapters.db.database_copy import copy_database
-from orchestrator.adapters.db.engine import open_engine, writing
-from orchestrator.adapters.db.rows import row
-from orchestrator.adapters.db.schema import SchemaTooOld, drift, require_columns
+from orchestrator.adapters.db.engine import open_engine, write_transaction
+from orchestrator.adapters.db.rows import encode_row
+from orchestrator.adapters.db.schema import SchemaTooOldError, find_schema_drift, require_columns
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, JOB_STAMPS, JOBS
 from orchestrator.core.model.entities import Job
@@ -37,7 +37,7 @@ def test_unchanged_rows_are_not_fetched(store: SqlStore, engine: Engine, jobs: l
 
 
 def test_writes_without_a_new_version_are_seen(store: SqlStore, engine: Engine, jobs: list[Job]) -> None:
-    attempt = ATTEMPTS.insert().values(row(ATTEMPTS, full_step(jobs[0]).attempt) | {"number": 1, "state": "ACTIVE"})
+    attempt = ATTEMPTS.insert().values(encode_row(ATTEMPTS, full_step(jobs[0]).attempt) | {"number": 1, "state": "ACTIVE"})
     change = JOBS.update().filter_by(id=jobs[0].id).values
     writes = (
         change(attempt=1), attempt, ATTEMPTS.update().values(message="new"), ATTEMPTS.delete(), attempt,
@@ -46,7 +46,7 @@ def test_writes_without_a_new_version_are_seen(store: SqlStore, engine: Engine, 
     )  # fmt: skip
     for write in writes:
         before = repr(store.open_jobs())
-        with writing(engine) as connection:
+        with write_transaction(engine) as connection:
             connection.execute(write)
         assert repr(checked_read(store)) != before
 
@@ -54,7 +54,7 @@ def test_writes_without_a_new_version_are_seen(store: SqlStore, engine: Engine, 
 def test_a_version_that_repeats_after_a_restore_is_seen(store: SqlStore, engine: Engine, jobs: list[Job]) -> None:
     backup = {table: [found._asdict() for found in store._rows(table.select())] for table in (JOBS, JOB_STAMPS)}
     for message in ("lost", "after the restore"):
-        with writing(engine) as connection:
+        with write_transaction(engine) as connection:
             for table, rows in backup.items():
                 connection.execute(table.delete())
                 connection.execute(table.insert(), rows)
@@ -64,20 +64,20 @@ def test_a_version_that_repeats_after_a_restore_is_seen(store: SqlStore, engine:
 
 @pytest.mark.parametrize("backend", ["postgresql"])
 def test_a_write_that_commits_after_a_later_one_is_seen(store: SqlStore, engine: Engine, jobs: list[Job]) -> None:
-    with writing(engine) as slow:
+    with write_transaction(engine) as slow:
         slow.execute(text("SET LOCAL idle_in_transaction_session_timeout = 0"))
         slow.execute(JOBS.update().filter_by(id=jobs[0].id).values(message="slow"))
-        with writing(engine) as fast:
+        with write_transaction(engine) as fast:
             fast.execute(JOBS.update().filter_by(id=jobs[1].id).values(message="fast"))
         assert [job.message for job in store.open_jobs()[0]] == [jobs[0].message, "fast"]
     assert [job.message for job in store.open_jobs()[0]] == ["slow", "fast"]
 
 
 def test_a_database_without_its_triggers_is_refused(engine: Engine, backend: str) -> None:
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         connection.execute(text("DROP TRIGGER stamp_jobs_update" + " ON jobs" * (backend == "postgresql")))
-    assert drift(engine) == ["trigger stamp_jobs_update is missing"]
-    with pytest.raises(SchemaTooOld, match="the trigger stamp_jobs_update is missing"):
+    assert find_schema_drift(engine) == ["trigger stamp_jobs_update is missing"]
+    with pytest.raises(SchemaTooOldError, match="the trigger stamp_jobs_update is missing"):
         require_columns(engine)
 
 

@@ -12,12 +12,12 @@ import pytest
 from sqlalchemy import Engine, insert
 
 from keepstep.snapshot.formats.checkpoint_format import folder_name
-from orchestrator.adapters.db.rows import row
+from orchestrator.adapters.db.rows import encode_row
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import JOBS
-from orchestrator.core.spec.errors import InvalidSpec
+from orchestrator.core.spec.errors import InvalidSpecError
 from orchestrator.core.submission.references import DataReference, ReferenceKind
-from orchestrator.errors import Gone
+from orchestrator.errors import SourceDeletedError
 from orchestrator.services.jobs.references import DataReferences
 from orchestrator.services.jobs.submission import new_job_id
 from tests.orchestrator.adapters.db.values import T0, new_job, submitted
@@ -60,7 +60,7 @@ def test_either_the_submit_or_the_removal_wins(store: SqlStore, prepare: Callabl
         start.wait()
         try:
             return bool(add_job(store, reference))
-        except (Gone, InvalidSpec):
+        except (SourceDeletedError, InvalidSpecError):
             return False
 
     with ThreadPoolExecutor(1) as pool:
@@ -79,9 +79,9 @@ def test_a_pin_that_comes_after_the_deletion_began_fails(store: SqlStore) -> Non
 
 
 def test_several_servers_record_old_jobs_at_once(engine: Engine, store: SqlStore) -> None:
-    old = row(JOBS, replace(new_job(1), spec=spec(bundle="a" * 64))) | {"metrics": "garbage"}
+    old = encode_row(JOBS, replace(new_job(1), spec=spec(bundle="a" * 64))) | {"metrics": "garbage"}
     with engine.begin() as connection:
-        connection.execute(insert(JOBS), [old, row(JOBS, new_job(2)) | {"spec": "{}"}])
+        connection.execute(insert(JOBS), [old, encode_row(JOBS, new_job(2)) | {"spec": "{}"}])
     with ThreadPoolExecutor(4) as pool:
         answers = [pool.submit(DataReferences(store, ROOTS).list_needed_sources) for _ in range(4)]
     assert [answer.result() for answer in answers] == [{"a" * 64}] * 4

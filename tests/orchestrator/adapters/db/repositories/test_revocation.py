@@ -7,13 +7,13 @@ from collections.abc import Sized
 import pytest
 from sqlalchemy import Engine, event
 
-from orchestrator.adapters.db.repositories.accounts import SqlPeople
+from orchestrator.adapters.db.repositories.accounts import SqlAccounts
 from orchestrator.adapters.db.repositories.notifications import SqlOutbox
 from orchestrator.core.access.permissions import UserRole
 from orchestrator.core.nodes.records import DAY
-from orchestrator.core.notifications.receivers import Target
-from orchestrator.errors import Forbidden
-from orchestrator.services.accounts.users import Users
+from orchestrator.core.notifications.receivers import NotificationReceiver
+from orchestrator.errors import ForbiddenError
+from orchestrator.services.accounts.users import UserService
 from tests.simulation.clock import SimClock
 
 
@@ -22,15 +22,15 @@ class People:
 
     def __init__(self, engine: Engine) -> None:
         self.clock, self.outbox = SimClock(), SqlOutbox(engine)
-        self.users = Users(SqlPeople(engine), self.clock)
+        self.users = UserService(SqlAccounts(engine), self.clock)
         _, self.token, secret = self.users.add("ada", UserRole.ADMIN, (), 1)
         self.ada = self.signed_in(secret)
 
-    def signed_in(self, secret: str) -> Users:
+    def signed_in(self, secret: str) -> UserService:
         return self.users.acting_for(self.users.by_secret(secret))
 
     def add_target(self) -> None:
-        self.outbox.add_target(Target("hook", "*", (), "https", "sealed", 1.0, created_with=self.token.id))
+        self.outbox.add_target(NotificationReceiver("hook", "*", (), "https", "sealed", 1.0, created_with=self.token.id))
 
 
 @pytest.mark.parametrize("created", ["target", "token"])
@@ -64,14 +64,14 @@ def test_a_request_that_began_earlier_creates_nothing(engine: Engine, how: str) 
     else:
         people.users.change("ada", UserRole.VIEWER, None)
     for create in (people.add_target, lambda: people.ada.add_token(None, "late", 9), lambda: people.ada.add("eve", UserRole.ADMIN, (), 9)):
-        with pytest.raises(Forbidden, match="during this request"):
+        with pytest.raises(ForbiddenError, match="during this request"):
             create()
 
 
 def test_a_request_that_began_earlier_cannot_undo_a_demotion(engine: Engine) -> None:
     people = People(engine)
     people.users.change("ada", UserRole.VIEWER, None)
-    with pytest.raises(Forbidden, match="during this request"):
+    with pytest.raises(ForbiddenError, match="during this request"):
         people.ada.change("ada", UserRole.ADMIN, None)
 
 

@@ -8,16 +8,16 @@ from threading import Barrier
 
 from sqlalchemy import Engine, insert
 
-from orchestrator.adapters.db.engine import writing
+from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import USERS
 from orchestrator.core.access.user_limits import UserLimits
-from orchestrator.errors import Refused
+from orchestrator.errors import RefusedError
 from tests.orchestrator.adapters.db.values import new_job, submitted
 
 
 def test_concurrent_submits_cannot_pass_the_limit(store: SqlStore, engine: Engine) -> None:
-    with writing(engine) as connection:
+    with write_transaction(engine) as connection:
         connection.execute(insert(USERS).values(name="ann", role="submitter", projects="[]", created_at=0))
     together = Barrier(6)
 
@@ -26,7 +26,7 @@ def test_concurrent_submits_cannot_pass_the_limit(store: SqlStore, engine: Engin
         together.wait()
         try:
             store.add_job(job, submitted(job), None, "h", limits=UserLimits(waiting_jobs=2))
-        except Refused as error:
+        except RefusedError as error:
             return error.code
         return "added"
 

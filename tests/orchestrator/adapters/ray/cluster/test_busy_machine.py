@@ -23,13 +23,13 @@ def tries(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Ids of the clusters that were begun; none of them comes up before the third."""
     begun: list[str] = []
 
-    def launch(state_dir: Path, cluster: cluster_record.Cluster, numbers: range, limit_s: float) -> str:
+    def launch(state_dir: Path, cluster: cluster_record.ClusterRecord, numbers: range, limit_s: float) -> str:
         begun.append(cluster.id)
         if len(begun) < 3:
-            raise cluster_starter.StartFailed("Ray did not start: too slow")
+            raise cluster_starter.ClusterStartError("Ray did not start: too slow")
         return "127.0.0.1:1"
 
-    monkeypatch.setattr(embedded_cluster, "launch", launch)
+    monkeypatch.setattr(embedded_cluster, "launch_cluster", launch)
     return begun
 
 
@@ -39,15 +39,15 @@ def load(monkeypatch: pytest.MonkeyPatch, of: tuple[float, float, float]) -> Non
 
 def test_a_busy_machine_gets_three_tries(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     load(monkeypatch, BURNING)
-    assert embedded_cluster.start(tmp_path).address == "127.0.0.1:1"
+    assert embedded_cluster.start_cluster(tmp_path).address == "127.0.0.1:1"
     assert len(set(tries)) == 3  # nothing is shared with a try that failed
-    embedded_cluster.stop(tmp_path)
+    embedded_cluster.stop_cluster(tmp_path)
 
 
 def test_an_idle_machine_gets_one(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     load(monkeypatch, IDLE)
-    with pytest.raises(cluster_starter.StartFailed, match=r"too slow$"):
-        embedded_cluster.start(tmp_path)
+    with pytest.raises(cluster_starter.ClusterStartError, match=r"too slow$"):
+        embedded_cluster.start_cluster(tmp_path)
     assert len(tries) == 1
     assert list(tmp_path.iterdir()) == []
 
@@ -55,8 +55,8 @@ def test_an_idle_machine_gets_one(tmp_path: Path, tries: list[str], monkeypatch:
 def test_the_last_error_names_the_busy_machine(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     load(monkeypatch, BURNING)
     monkeypatch.setattr(embedded_cluster, "TRIES", 2)
-    with pytest.raises(cluster_starter.StartFailed, match=r"too slow; this machine is busy \(load 900 on \d+ cores\): close other"):
-        embedded_cluster.start(tmp_path)
+    with pytest.raises(cluster_starter.ClusterStartError, match=r"too slow; this machine is busy \(load 900 on \d+ cores\): close other"):
+        embedded_cluster.start_cluster(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -79,6 +79,6 @@ def test_a_long_wait_ends_when_it_is_of_no_use(monkeypatch: pytest.MonkeyPatch) 
     hang: Callable[[], bool] = free.wait
     began = time.monotonic()
     with pytest.raises(Unavailable, match="nothing answers"):
-        session.answer(hang, 200.0, refuse)
+        session.call_with_timeout(hang, 200.0, refuse)
     assert time.monotonic() - began < 100
     free.set()

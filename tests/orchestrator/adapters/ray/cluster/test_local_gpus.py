@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.adapters.ray.cluster.local_gpus import CUDA, HIP, ROCR, gpus_of_node, shortage, usable_gpus
+from orchestrator.adapters.ray.cluster.local_gpus import CUDA, HIP, ROCR, explain_gpu_shortage, gpus_of_node, usable_gpus
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from orchestrator.adapters.ray.cluster.local_gpus import CUDA, HIP, ROCR, gpus_o
 )
 def test_each_node_gets_its_own(variable: str, env: dict[str, str], found: int, shares: list[str]) -> None:
     usable = usable_gpus(variable, env, found)
-    assert shortage(usable, 2, 2) is None
+    assert explain_gpu_shortage(usable, 2, 2) is None
     assert [gpus_of_node(usable, number, 2) for number in (1, 2)] == shares
 
 
@@ -37,4 +37,6 @@ def test_each_node_gets_its_own(variable: str, env: dict[str, str], found: int, 
     ],
 )
 def test_nodes_never_share_a_gpu(variable: str, env: dict[str, str], found: int, has: str) -> None:
-    assert f"need 2 x 1 GPUs, but KeepStep may use {has} on this machine" in str(shortage(usable_gpus(variable, env, found), 2, 1))
+    assert f"need 2 x 1 GPUs, but KeepStep may use {has} on this machine" in str(
+        explain_gpu_shortage(usable_gpus(variable, env, found), 2, 1)
+    )

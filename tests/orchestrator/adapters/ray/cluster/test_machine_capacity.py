@@ -10,7 +10,7 @@ import pytest
 from keepstep.client.errors import SettingsError
 from keepstep.system import cgroups
 from orchestrator.adapters.ray.cluster.capacity import usable_cpus, usable_memory
-from orchestrator.adapters.ray.cluster.network_node import Machine
+from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 from orchestrator.core.nodes.names import name_of_raylet
 from workers.system.node_tasks import cleanup_site, find_successors
 
@@ -41,7 +41,7 @@ def test_names(raw: dict[str, Any], name: str) -> None:
 @pytest.mark.parametrize("name", ["", "..", "a/b", "-r", "a b", "a\n", "a" * 201])
 def test_a_name_must_suit_routes_commands_and_files(name: str) -> None:
     with pytest.raises(SettingsError, match="--name"):
-        Machine(name=name)
+        MachineOptions(name=name)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from orchestrator.adapters.ray.driver import cleanup
-from orchestrator.adapters.ray.driver.cleanup import Sweeps
+from orchestrator.adapters.ray.driver.cleanup import ClusterCleanup
 
 
 class Tasks:
@@ -36,12 +36,12 @@ def tasks() -> Tasks:
 
 
 @pytest.fixture
-def machines(tasks: Tasks, monkeypatch: pytest.MonkeyPatch) -> Sweeps:
+def machines(tasks: Tasks, monkeypatch: pytest.MonkeyPatch) -> ClusterCleanup:
     monkeypatch.setattr(cleanup, "POLL_INTERVAL_S", 0.001)
-    return Sweeps(tasks.begin, tasks.result)
+    return ClusterCleanup(tasks.begin, tasks.result)
 
 
-def test_groups_that_wait_share_the_next_task_the_oldest_first(tasks: Tasks, machines: Sweeps) -> None:
+def test_groups_that_wait_share_the_next_task_the_oldest_first(tasks: Tasks, machines: ClusterCleanup) -> None:
     for _ in range(3):  # however often they ask
         for key in ("a.1", "b.1", "c.1"):
             assert machines.sweep(key, ["m"], 0.0) == ({}, ["m"])
@@ -51,7 +51,7 @@ def test_groups_that_wait_share_the_next_task_the_oldest_first(tasks: Tasks, mac
     assert tasks.begun == [("m", ["a.1"]), ("m", ["b.1", "c.1"])]
 
 
-def test_a_late_result_counts_for_the_next_request(tasks: Tasks, machines: Sweeps) -> None:
+def test_a_late_result_counts_for_the_next_request(tasks: Tasks, machines: ClusterCleanup) -> None:
     """Otherwise a machine that is always slower than the timeout would never finish."""
     assert machines.sweep("a.1", ["m"], 0.0) == ({}, ["m"])
     assert machines.sweep("b.1", ["m"], 0.0) == ({}, ["m"])
@@ -61,7 +61,7 @@ def test_a_late_result_counts_for_the_next_request(tasks: Tasks, machines: Sweep
     assert len(tasks.begun) == 2
 
 
-def test_a_task_takes_no_more_groups_than_it_can_end_soon(tasks: Tasks, machines: Sweeps) -> None:
+def test_a_task_takes_no_more_groups_than_it_can_end_soon(tasks: Tasks, machines: ClusterCleanup) -> None:
     keys = [f"{number}.1" for number in range(2 * cleanup.BATCH + 1)]
     for key in keys:
         machines.sweep(key, ["m"], 0.0)
@@ -72,14 +72,14 @@ def test_a_task_takes_no_more_groups_than_it_can_end_soon(tasks: Tasks, machines
     assert [key for _, batch in tasks.begun for key in batch] == keys
 
 
-def test_each_machine_has_its_own_task_and_reports_stuck_processes(tasks: Tasks, machines: Sweeps) -> None:
+def test_each_machine_has_its_own_task_and_reports_stuck_processes(tasks: Tasks, machines: ClusterCleanup) -> None:
     tasks.ready.set()
     tasks.stuck = {"a.1": [17]}
     assert machines.sweep("a.1", ["m", "n"], 5.0) == ({"m": [17], "n": [17]}, [])
     assert machines.sweep("b.1", ["n"], 5.0) == ({}, [])
 
 
-def test_a_failed_task_is_reported_once_and_then_restarted(tasks: Tasks, machines: Sweeps) -> None:
+def test_a_failed_task_is_reported_once_and_then_restarted(tasks: Tasks, machines: ClusterCleanup) -> None:
     tasks.broken = True
     with pytest.raises(RuntimeError, match="has left"):
         machines.sweep("a.1", ["m"], 5.0)
@@ -89,7 +89,7 @@ def test_a_failed_task_is_reported_once_and_then_restarted(tasks: Tasks, machine
     assert len(tasks.begun) == 2
 
 
-def test_the_oldest_uncollected_results_are_forgotten(tasks: Tasks, machines: Sweeps, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oldest_uncollected_results_are_forgotten(tasks: Tasks, machines: ClusterCleanup, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cleanup, "KEPT_RESULTS", 1)
     for key in ("a.1", "b.1", "c.1"):
         machines.sweep(key, ["m"], 0.0)

@@ -11,7 +11,7 @@ from typing import ClassVar
 
 import pytest
 
-from orchestrator.adapters.ray.connection import RayCluster, connected
+from orchestrator.adapters.ray.connection import RayCluster, connect_cluster
 from orchestrator.adapters.ray.driver import client
 from orchestrator.adapters.ray.driver.requests import ListNodesRequest, ObserveGroupsRequest
 from orchestrator.errors import Unavailable
@@ -50,7 +50,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RayClus
     monkeypatch.setattr(client, "STUCK_S", 1.0)
     monkeypatch.setattr(client, "SEND_S", 1)
     monkeypatch.setattr(ObserveGroupsRequest, "limit_s", 0.5)
-    with connected(Here(), "test", tmp_path / "said", threading.Event()) as cluster:
+    with connect_cluster(Here(), "test", tmp_path / "said", threading.Event()) as cluster:
         yield cluster
 
 
@@ -78,7 +78,7 @@ def test_a_driver_must_go_if_it_is_both_large_and_old(tmp_path: Path, monkeypatc
     monkeypatch.setattr(client, "PROGRAM", ["-c", PROGRAM])
     for name in limits:
         monkeypatch.setattr(client, name, 0)
-    driver = client.Driver(client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
+    driver = client.DriverClient(client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
     problem = driver.problem
     driver.end()
     assert (problem is not None) == (len(limits) == 2)
@@ -101,7 +101,7 @@ def test_an_answer_that_comes_just_when_silence_is_noted_ends_it(tmp_path: Path,
     monkeypatch.setattr(client, "PROGRAM", ["-c", DEAF_TO_OTHERS])
     monkeypatch.setattr(client, "STUCK_S", 0.0)
     monkeypatch.setattr(ObserveGroupsRequest, "limit_s", 0.1)
-    driver = client.Driver(client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
+    driver = client.DriverClient(client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
 
     def now() -> float:
         moment = time.monotonic()

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.adapters.ray.driver.monitors import common_offset
-from workers.health.admission import proven_offset
+from workers.health.admission import min_clock_offset
 
 
 @pytest.mark.parametrize(("node_time", "received_at", "offset"), [(101, 102, 0), (190, 200, 0), (161, 102, 59), (41, 102, -59)])
 def test_the_offset_of_a_poll_sent_at_100(node_time: float, received_at: float, offset: float) -> None:
-    assert proven_offset(100, node_time, received_at) == offset
+    assert min_clock_offset(100, node_time, received_at) == offset
 
 
 @pytest.mark.parametrize(("offsets", "common"), [([], 0), ([60], 0), ([0, 60], 0), ([60, 60], 60), ([0, 0, 60], 0)])

@@ -4,28 +4,30 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.adapters.ray.driver.monitors import NAME_SHARED, Watched, pass_on_faults, report_machine
+from orchestrator.adapters.ray.driver.monitors import NAME_SHARED, MonitoredNode, pass_on_faults, report_machine
 from tests.orchestrator.core.nodes.fleet import FAILED, PASSED, UNKNOWN
 from workers.contract.health import GpuUsage, HealthReport, Usage
 from workers.health.config_files import load_config
 from workers.health.machine_reports import add_conditions, merge_checks, merge_usage
-from workers.health.monitor import conditions_in
-from workers.health.monitor_state import Memory, dump, load
-from workers.health.tracking import Onset, State
+from workers.health.monitor import list_all_conditions
+from workers.health.monitor_state import MonitorState, dump_monitor_state, load_monitor_state
+from workers.health.tracking import ConditionOnset, HealthState
 
 RULES = load_config().rules
 FAULT = next(name for name, rule in RULES.items() if rule.latch == "until_reboot")
 
 
-def worker(node_id: str, is_sick: bool = False, boot: str = "first", at: float = 20) -> Watched:
-    memory = Memory(State(boot, onsets={(FAULT, "GPU 0"): Onset(1, "", "broken", "")} if is_sick else {}))
-    return Watched("gpu-1", node_id, "", 1, 0, report=HealthReport(conditions_in(memory, RULES), dump(memory), at), listed_at=10)
+def worker(node_id: str, is_sick: bool = False, boot: str = "first", at: float = 20) -> MonitoredNode:
+    memory = MonitorState(HealthState(boot, onsets={(FAULT, "GPU 0"): ConditionOnset(1, "", "broken", "")} if is_sick else {}))
+    return MonitoredNode(
+        "gpu-1", node_id, "", 1, 0, report=HealthReport(list_all_conditions(memory, RULES), dump_monitor_state(memory), at), listed_at=10
+    )
 
 
 def test_a_fault_of_any_worker_is_reported_and_stored() -> None:
-    report = report_machine([worker("a", is_sick=True), worker("b"), Watched("gpu-1", "starting", "", 1, 0)])
+    report = report_machine([worker("a", is_sick=True), worker("b"), MonitoredNode("gpu-1", "starting", "", 1, 0)])
     assert ([one.type for one in report.conditions], report.settled) == ([FAULT], False)
-    assert conditions_in(load(report.memory), RULES) == report.conditions
+    assert list_all_conditions(load_monitor_state(report.memory), RULES) == report.conditions
 
 
 @pytest.mark.parametrize(("boot", "kept"), [("first", [FAULT]), ("second", [])])
@@ -49,5 +51,8 @@ def test_each_gpu_is_shown_once_with_its_job() -> None:
 
 
 def test_the_first_gpus_of_two_pods_are_not_the_same() -> None:
-    own, other = (dump(Memory(State(slots=(pci,), onsets={(FAULT, "GPU 0"): Onset(1, "", "broken", "")}))) for pci in "ab")
-    assert set(load(add_conditions(own, [other])).real.onsets) == {(FAULT, "GPU 0"), (FAULT, "GPU at b")}
+    own, other = (
+        dump_monitor_state(MonitorState(HealthState(slots=(pci,), onsets={(FAULT, "GPU 0"): ConditionOnset(1, "", "broken", "")})))
+        for pci in "ab"
+    )
+    assert set(load_monitor_state(add_conditions(own, [other])).real.onsets) == {(FAULT, "GPU 0"), (FAULT, "GPU at b")}

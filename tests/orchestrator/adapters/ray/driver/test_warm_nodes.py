@@ -5,8 +5,16 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray.driver.idle_workers import ALERT_S, REFILL_DELAY_S, WORKER_START_S, Refill, may_rest, refill, skip_delay
-from orchestrator.settings import load
+from orchestrator.adapters.ray.driver.idle_workers import (
+    ALERT_S,
+    REFILL_DELAY_S,
+    WORKER_START_S,
+    RefillState,
+    decide_refill,
+    may_rest,
+    skip_delay,
+)
+from orchestrator.settings import load_server_settings
 from workers.contract.health import WarmPolicy
 
 
@@ -26,27 +34,27 @@ def test_a_used_worker_is_replaced_once(
     due_at: float | None, idle: int, used: set[int], has_job: bool, starts: bool, next_due_at: float | None
 ) -> None:
     pids = frozenset(used)
-    assert refill(Refill(due_at, frozenset({7})), idle, pids, has_job, now=0) == (starts, (next_due_at, pids))
+    assert decide_refill(RefillState(due_at, frozenset({7})), idle, pids, has_job, now=0) == (starts, (next_due_at, pids))
 
 
 def test_checks_rest_only_when_no_worker_is_missing_or_about_to_be_taken() -> None:
-    assert may_rest([Refill(), Refill()], ALERT_S)
-    assert not may_rest([Refill(), Refill()], ALERT_S - 1)
-    assert not may_rest([Refill(), Refill(due_at=0.0)], 10 * ALERT_S)
+    assert may_rest([RefillState(), RefillState()], ALERT_S)
+    assert not may_rest([RefillState(), RefillState()], ALERT_S - 1)
+    assert not may_rest([RefillState(), RefillState(due_at=0.0)], 10 * ALERT_S)
 
 
 def test_the_setting(tmp_path: Path) -> None:
-    assert load(tmp_path).warm == WarmPolicy(("pytorch", "tensorflow", "jax"), ahead=False)
-    assert load(tmp_path, warm_frameworks="jax, pytorch").warm == WarmPolicy(("jax", "pytorch"), ahead=True)
-    assert load(tmp_path, warm_frameworks="off").warm == WarmPolicy(())
+    assert load_server_settings(tmp_path).warm == WarmPolicy(("pytorch", "tensorflow", "jax"), ahead=False)
+    assert load_server_settings(tmp_path, warm_frameworks="jax, pytorch").warm == WarmPolicy(("jax", "pytorch"), ahead=True)
+    assert load_server_settings(tmp_path, warm_frameworks="off").warm == WarmPolicy(())
     with pytest.raises(SettingsError, match=r"warm_frameworks: .*must be auto, all, off, or some of pytorch,"):
-        load(tmp_path, warm_frameworks="torch")
+        load_server_settings(tmp_path, warm_frameworks="torch")
 
 
 def test_the_end_of_a_job_skips_the_delay_but_starts_no_second_worker() -> None:
     used = frozenset({7})
-    starts, known = refill(Refill(), 0, used, True, 0.0)
+    starts, known = decide_refill(RefillState(), 0, used, True, 0.0)
     assert not starts
     for now, expected in ((1.0, True), (1.1, False)):
-        starts, known = refill(skip_delay(known, now), 0, used, False, now)
+        starts, known = decide_refill(skip_delay(known, now), 0, used, False, now)
         assert starts == expected
