@@ -181,11 +181,28 @@ class Agent:
         others = [index - index % 4 + (index + turn) % 4 for turn in (1, 2, 3)]  # of its parity group
         covers = tuple(tuple(other * PER_NODE + local for other in others) for local in range(PER_NODE))
         return AgentStatus(
-            index, f"{index:032x}", self.version, True, None, self.generation, stopped, tuple(self._rank(n, step, now) for n in numbers),
-            held, {}, {}, {}, at=now, silent=dict.fromkeys(numbers, 0.1), idle=dict.fromkeys(numbers, 0.1), fenced=self.fenced,
-            lineup=self.job.spec.lineup_hash if stopped else None, inbox=PeerAddress(address, 4001, f"{index:032x}"), addresses=(address,),
-            parity=tuple(HeldParity(at, self.job.spec.world_size, covers) for at in kept), fetch=self.fetch,
-        )  # fmt: skip
+            index,
+            f"{index:032x}",
+            self.version,
+            True,
+            None,
+            self.generation,
+            stopped,
+            tuple(self._rank(n, step, now) for n in numbers),
+            held,
+            {},
+            {},
+            {},
+            at=now,
+            silent=dict.fromkeys(numbers, 0.1),
+            idle=dict.fromkeys(numbers, 0.1),
+            fenced=self.fenced,
+            lineup=self.job.spec.active_nodes_hash if stopped else None,
+            inbox=PeerAddress(address, 4001, f"{index:032x}"),
+            addresses=(address,),
+            parity=tuple(HeldParity(at, self.job.spec.world_size, covers) for at in kept),
+            fetch=self.fetch,
+        )
 
     def _rank(self, number: int, step: int, now: float) -> RankReport:
         place, at, times = self.place, self.started_at, StepTimes(step, 1.0 * step, 0.01 * step, 0.1 * step, 0.01 * step)

@@ -136,15 +136,15 @@ class Run:
         snapshots.agree_on_interval()
         if session.stop.requested and not snapshots.is_repeating:
             session.agreement.agree_on_stop(stage.job_steps, self._step_seconds + snapshots.interval.backlog_s)
-        if reporter.board:
+        if reporter.status_page:
             snapshots.verifier.step_finished(values, self._step_seconds)
             publishes = values or is_first  # the first step marks where the history continues
             reporter.step_finished(stage.job_steps, self._with_stage(values) if publishes else None)
         snapshots.take_if_due()
         if stage.watch:
             stage.watch.look_if_due(stage.steps, stage.parts, None)
-        if reporter.board and 0 < reporter.board.pause_request <= stage.job_steps:
-            session.pause(reporter.board.pause_request)
+        if reporter.status_page and 0 < reporter.status_page.pause_request <= stage.job_steps:
+            session.pause(reporter.status_page.pause_request)
         if reporter.tracer:
             reporter.tracer.step_finished()
         stage.step_ended = time.perf_counter()
@@ -287,9 +287,9 @@ def _forget_in_child() -> None:
 def _serve(environment: RankConfig) -> NoReturn:
     """Serve the training ranks until KeepStep ends this process."""
     assert environment.shm is not None
-    board = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
-    board.attach()
-    board.phase(RankPhase.SERVE)
+    status_page = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
+    status_page.attach()
+    status_page.phase(RankPhase.SERVE)
     while True:
         signal.pause()
 
@@ -303,8 +303,8 @@ def current_or_start(framework: str, adapter: type[FrameworkAdapter] | None = No
     """Return this process's run, and start it unless the script has. For integrations with training loops."""
     run = _started or _start(framework, None, may_seed=False, adapter=adapter)  # by now, the script has set its own seeds
     run._session.is_unasked = started_by_script is None
-    if run._session.is_unasked and run._session.reporter.board:
-        run._session.reporter.board.mark_unasked()
+    if run._session.is_unasked and run._session.reporter.status_page:
+        run._session.reporter.status_page.mark_unasked()
     _warn_about_versions(run._session.environment)  # it may have imported the trainer after keepstep.start()
     return run
 

@@ -22,7 +22,7 @@ BLOCK = 4  # steps between two switches; the first does not count
 folder, seconds, step_ms = sys.argv[1], float(sys.argv[2]), int(os.environ["BENCH_STEP_MS"])
 dist.init_process_group("gloo")
 training, timing = steady(dist.get_rank(), folder), TimingHooks(torch.device("cpu"))
-board = StatusPage.create(Path(folder) / f"board-{dist.get_rank()}", 0, os.getpid())
+status_page = StatusPage.create(Path(folder) / f"board-{dist.get_rank()}", 0, os.getpid())
 batches = iter(torch.utils.data.DataLoader(range(10**9)))
 
 
@@ -36,7 +36,7 @@ def block(measured: bool) -> list[float]:
         next(batches)
         training.train()
         if measured:
-            board.times(step, STOPWATCH.finish_step())
+            status_page.times(step, STOPWATCH.finish_step())
         ends.append((time.perf_counter(), time.thread_time()))
     return [statistics.median(b - a for a, b in itertools.pairwise(clock)) * 1e6 for clock in zip(*ends, strict=True)]
 

@@ -11,17 +11,17 @@ class ProgressHeartbeat:
     """Does nothing until ``attach``."""
 
     def __init__(self) -> None:
-        self._board: StatusPage | None = None
+        self._status_page: StatusPage | None = None
         self._thread = 0
 
-    def attach(self, board: StatusPage | None) -> None:
-        """Use ``board`` from now on. Call it in the thread that trains."""
-        self._board, self._thread = board, get_native_id()
+    def attach(self, status_page: StatusPage | None) -> None:
+        """Use ``status_page`` from now on. Call it in the thread that trains."""
+        self._status_page, self._thread = status_page, get_native_id()
 
     def show(self) -> None:
         """Record that the trainer has finished a batch, or a resize has read an old rank."""
-        if self._board is not None:
-            self._board.progress()
+        if self._status_page is not None:
+            self._status_page.progress()
 
     def batch_wanted(self) -> None:
         """Record that the thread that trains asks for its next batch. Other threads and processes may keep loading while it hangs."""

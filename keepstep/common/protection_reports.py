@@ -56,13 +56,13 @@ def require_protection(report: ProtectionReport) -> None:
     if environment.shm is None or threading.get_native_id() in stepped_aside:
         return
     files, rank = NodeFiles(environment.shm), environment.place.rank
-    with contextlib.suppress(OSError, ValueError), open_status_page(environment) as board:
-        status = board.read()
+    with contextlib.suppress(OSError, ValueError), open_status_page(environment) as status_page:
+        status = status_page.read()
         is_covered = files.protection(rank).exists() or (is_reporting(status) and status.restored_at)
         if is_covered and not status.has_left_trainer:
             return
         follows_training = status.has_left_trainer or status.phase is RankPhase.DONE  # the job still has the level of that one
         if follows_training:
-            board.detach()
+            status_page.detach()
         if follows_training or report.level.is_below(environment.min_protection):
             publish_protection(environment, report)

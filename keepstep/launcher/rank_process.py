@@ -57,8 +57,8 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     files = NodeFiles(Path(config.shm))
     error_file = files.error(order.rank)
     try:
-        with contextlib.closing(StatusPage.create(files.status_page(order.rank), order.generation, os.getpid())) as board:
-            board.pause_request = int(order.env.get(STOP_VARIABLE, 0))
+        with contextlib.closing(StatusPage.create(files.status_page(order.rank), order.generation, os.getpid())) as status_page:
+            status_page.pause_request = int(order.env.get(STOP_VARIABLE, 0))
         os.chdir(config.cwd)
     except OSError as error:  # not the user's fault: no user code has run
         message = f"KeepStep cannot use the rank's folders: {error}"

@@ -103,15 +103,15 @@ class StatusPage:
         fresh = path.with_name(f"{path.name}.{pid}.new")
         with open(fresh, "w+b") as file:
             os.posix_fallocate(file.fileno(), 0, SIZE)  # so that a full /dev/shm raises here instead of causing SIGBUS later
-            board = cls(mmap.mmap(file.fileno(), SIZE))
+            status_page = cls(mmap.mmap(file.fileno(), SIZE))
         now = unix_time()
         for at, value in ((_AT_GENERATION, generation), (_AT_PID, pid), (_AT_PHASE, _PHASES.index(RankPhase.START))):
-            board._put(at, value)
+            status_page._put(at, value)
         for at in (_AT_PHASE_AT, _AT_STARTED_AT):
-            board._put_time(at, now)
-        board._put(_AT_MAGIC, MAGIC)
+            status_page._put_time(at, now)
+        status_page._put(_AT_MAGIC, MAGIC)
         os.replace(fresh, path)
-        return board
+        return status_page
 
     @classmethod
     def open(cls, path: Path) -> StatusPage:
@@ -119,10 +119,10 @@ class StatusPage:
         with open(path, "r+b") as file:
             if os.fstat(file.fileno()).st_size != SIZE:
                 raise ValueError(f"{path} is not a status page: wrong size")
-            board = cls(mmap.mmap(file.fileno(), SIZE))
-        if board._get(_AT_MAGIC) != MAGIC:
+            status_page = cls(mmap.mmap(file.fileno(), SIZE))
+        if status_page._get(_AT_MAGIC) != MAGIC:
             raise ValueError(f"{path} is not a status page: wrong magic number")
-        return board
+        return status_page
 
     def close(self) -> None:
         self._memory.close()

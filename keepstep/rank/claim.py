@@ -103,11 +103,11 @@ def refuse_launcher(environment: RankConfig, message: str) -> NoReturn:
     """Raise NestedLauncher. Also report it to the agent, because the programs in between may hide it or wait for their other processes."""
     assert environment.shm is not None
     with contextlib.suppress(OSError, ValueError):
-        board = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
-        if board.read().failed_at is None:
+        status_page = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
+        if status_page.read().failed_at is None:
             report = ErrorReport(NestedLauncher.__name__, message, message, os.path.basename(sys.argv[0]))
             write_error(NodeFiles(environment.shm).error(environment.place.rank), report)
-            board.failed()
+            status_page.failed()
     raise NestedLauncher(message)
 
 

@@ -76,10 +76,10 @@ class RankSession:
                 self.snapshots.verifier.begin(saved.own if saved else None)
                 if saved:
                     self.snapshots.resume(saved.own)
-        if self.reporter.board and stage.elastic and (problem := find_indivisible_part(stage.parts)):
+        if self.reporter.status_page and stage.elastic and (problem := find_indivisible_part(stage.parts)):
             self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
             stage.elastic = False
-        if self.reporter.board and stage.elastic and (problem := self.framework.fixed_size()):
+        if self.reporter.status_page and stage.elastic and (problem := self.framework.fixed_size()):
             self.warn(EventReason.RESIZE_REFUSED, "", FIXED_SHARDS.format(problem=problem))
             stage.elastic = False
         if not self.stages.is_replayed:
@@ -156,9 +156,9 @@ class RankSession:
 
     def leave_trainer(self) -> None:
         """Raises SystemExit if SIGTERM came too late for the trainer's loop."""
-        if self.is_unasked and self.reporter.board:
+        if self.is_unasked and self.reporter.status_page:
             self._has_left_trainer = True
-            self.reporter.board.leave_trainer()
+            self.reporter.status_page.leave_trainer()
             if self.stop.requested and self.stop.is_watched:
                 raise SystemExit(0)
         if self.is_unasked or "data_position" in self.stage.parts:  # else the trainer is part of the script's own stage
@@ -167,13 +167,13 @@ class RankSession:
     def expect_plain_loop(self) -> None:
         """Step down if an optimizer trains between the stage that has just finished and the next one."""
         counting = sys.modules.get(COUNTING)
-        if counting and self.reporter.board and self.stop.is_watched and (self.stage.restored or self._has_ended_stage):
+        if counting and self.reporter.status_page and self.stop.is_watched and (self.stage.restored or self._has_ended_stage):
             self._expects_plain_loop = True
             counting.count_steps(partial(self._notice_update, self.stage.job_steps, set()))
 
     def _notice_update(self, last_step: int, updated: set[int], optimizer: object) -> None:
         """Raises ProtectionTooLow. ``updated``: ids of the optimizers that have made an update since ``last_step``."""
-        if self.reporter.board is None or self.stage.job_steps != last_step:  # a fork, or the script continues the stage
+        if self.reporter.status_page is None or self.stage.job_steps != last_step:  # a fork, or the script continues the stage
             return
         if not self.is_unasked and id(optimizer) not in updated:  # ``run.step`` or ``run.restore`` may follow
             updated.add(id(optimizer))
@@ -181,7 +181,7 @@ class RankSession:
         self._expects_plain_loop = False
         self.release_script()
         publish_protection(self.environment, LATER_LOOP)
-        self.reporter.board.detach()
+        self.reporter.status_page.detach()
 
     def take_script(self) -> None:
         """Undo ``release_script`` and ``leave_trainer``."""
@@ -189,8 +189,8 @@ class RankSession:
             return
         self._has_left_trainer = False
         self.stop.is_watched = True
-        if self.reporter.board:
-            self.reporter.board.attach()
+        if self.reporter.status_page:
+            self.reporter.status_page.attach()
         if counting := sys.modules.get(COUNTING):
             counting.stop_counting()
 
@@ -216,8 +216,8 @@ class RankSession:
         return saved_steps
 
     def _hand_over(self) -> None:
-        if self.stop.requested and self.reporter.board:
-            self.reporter.board.mark_terminated()
+        if self.stop.requested and self.reporter.status_page:
+            self.reporter.status_page.mark_terminated()
         agreed = self._close_writer()
         if self.snapshots.is_guarded and (abandonment := self.agreement.abandonment(self.stages.begun)):
             self.stages.abandon(*abandonment, agreed)  # another rank has, after the last snapshot of this one
@@ -289,7 +289,7 @@ class RankSession:
         if self.reporter.tracer:
             self.reporter.tracer.stop()
         if self._failed:
-            if self.reporter.board and self.reporter.metrics:
+            if self.reporter.status_page and self.reporter.metrics:
                 self.reporter.metrics.salvage()  # NaN in the last steps decides where a restart resumes
             self.snapshots.background.close()
             if self.stages.is_automatic and self.stage.restored and self.environment.place.world_size == 1:
@@ -313,8 +313,8 @@ class RankSession:
         newest = self.snapshots.writer.newest
         self.stages.note_failure()
         self.stages.abandon(self.stage.job_steps, newest if newest > self.stages.job_steps else 0, self._close_writer())
-        if self.reporter.board:
-            self.reporter.board.leave_trainer()
+        if self.reporter.status_page:
+            self.reporter.status_page.leave_trainer()
 
     def fail(self) -> None:
         """Make ``finish`` save nothing, because the script failed."""
@@ -347,4 +347,4 @@ class RankSession:
 
     def _forget_in_child(self) -> None:
         atexit.unregister(self.finish)
-        self.reporter.board = self.reporter.tracer = self.snapshots.writer = None
+        self.reporter.status_page = self.reporter.tracer = self.snapshots.writer = None

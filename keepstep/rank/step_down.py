@@ -92,8 +92,8 @@ def _mark_if_beside(environment: RankConfig) -> bool:
 
 
 def _read_status(environment: RankConfig) -> StatusView:
-    with open_status_page(environment) as board:
-        return board.read()
+    with open_status_page(environment) as status_page:
+        return status_page.read()
 
 
 def leave_trainer() -> None:
@@ -111,16 +111,16 @@ def leave_trainer() -> None:
 def note_termination() -> None:
     """Call it if a trainer's own handler has caught SIGTERM. See ``StatusPage.mark_terminated``."""
     if os.environ.get("KEEPSTEP_SHM"):
-        with contextlib.suppress(OSError, ValueError), open_status_page(read_environment()) as board:
-            board.mark_terminated()
+        with contextlib.suppress(OSError, ValueError), open_status_page(read_environment()) as status_page:
+            status_page.mark_terminated()
 
 
 def _end_step_down(environment: RankConfig) -> None:
     """Keep a plain loop from inheriting the level of a trainer that has stepped down."""
-    with open_status_page(environment) as board:
-        if board.read().reports_steps:
+    with open_status_page(environment) as status_page:
+        if status_page.read().reports_steps:
             return
-        board.leave_trainer()
+        status_page.leave_trainer()
     if counting := sys.modules.get(COUNTING):
         counting.check_next_update()
 
@@ -128,12 +128,12 @@ def _end_step_down(environment: RankConfig) -> None:
 def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_abandoned: bool) -> None:
     if environment.shm is None:
         return
-    with open_status_page(environment) as board:
-        status = board.read()
+    with open_status_page(environment) as status_page:
+        status = status_page.read()
         if environment.restore and not (status.restored_at or has_abandoned) and _is_state_due():
             raise StateError(STATE_IGNORED.format(step=environment.restore.step, reason=report.reason))
         publish_protection(environment, report)
-        board.detach()
+        status_page.detach()
 
 
 def _find_session() -> RankSession | None:

@@ -175,11 +175,11 @@ class ExperimentLoop:
             self._due.clear()
 
     def _advance(self, job: Job, parents: Mapping[str, AwaitedJob], projects: Mapping[str, Project], fence: int) -> None:
-        roster, now = self._observe(job), self._clock.now()
+        experiment, now = self._observe(job), self._clock.now()
         held = find_hold(job, {}, projects, now)
-        decide_set = partial(decide_experiment, job, roster, parents, held, now)
-        inputs = (job.version, held, roster.counts, set(roster.trials), roster.problem)
-        concludes = roster.trials and not roster.active
+        decide_set = partial(decide_experiment, job, experiment, parents, held, now)
+        inputs = (job.version, held, experiment.counts, set(experiment.trials), experiment.problem)
+        concludes = experiment.trials and not experiment.active
         decision = self._conclusions.get(job, inputs, decide_set) if concludes else decide_set()
         if decision is None:
             return
@@ -199,26 +199,26 @@ class ExperimentLoop:
         sets, state, reads = self._store.sets, job.set_state, self._reads[job.id]
         assert state is not None
         reads.begin_pass()
-        roster = ExperimentView(sets.counts(job.id))  # first, so that it never shows an end that the members do not
+        experiment = ExperimentView(sets.counts(job.id))  # first, so that it never shows an end that the members do not
         if state.ending is not None or job.desired is DesiredJobState.CANCEL or job.chain.awaits:
-            return roster
-        roster = replace(roster, active=sets.members(job.id, MemberStatus.ACTIVE))
-        roster = self._of_sweep(job, roster, reads) if job.spec.sweep else self._of_study(job, roster, reads)
-        return replace(roster, problem=reads.problem)
+            return experiment
+        experiment = replace(experiment, active=sets.members(job.id, MemberStatus.ACTIVE))
+        experiment = self._of_sweep(job, experiment, reads) if job.spec.sweep else self._of_study(job, experiment, reads)
+        return replace(experiment, problem=reads.problem)
 
-    def _of_sweep(self, job: Job, roster: ExperimentView, reads: _BackgroundReads) -> ExperimentView:
+    def _of_sweep(self, job: Job, experiment: ExperimentView, reads: _BackgroundReads) -> ExperimentView:
         sweep, state, sets = job.spec.sweep, job.set_state, self._store.sets
         assert sweep is not None
         assert state is not None
         due, scores = sets.members(job.id, MemberStatus.DUE, sweep.max_parallel), dict[int, MemberScore]()
-        for member, own in filter(has_result, roster.active):
+        for member, own in filter(has_result, experiment.active):
             if sweep.metric and own is not None:
                 score = reads.get((own.id, str(own.stop_at)), partial(self._measure.score, own, sweep.metric.name))
                 scores |= {} if score is None else {member.number: score}
-        is_idle = not (roster.active or due) and state.started == state.total
-        return replace(roster, due=due, scores=scores, everyone=sets.everyone(job.id) if is_idle else ())
+        is_idle = not (experiment.active or due) and state.started == state.total
+        return replace(experiment, due=due, scores=scores, everyone=sets.everyone(job.id) if is_idle else ())
 
-    def _of_study(self, job: Job, roster: ExperimentView, reads: _BackgroundReads) -> ExperimentView:
+    def _of_study(self, job: Job, experiment: ExperimentView, reads: _BackgroundReads) -> ExperimentView:
         study, trials = job.spec.study, dict[str, TrialResult]()
         assert study is not None
         for member, own in self._store.sets.members(job.id):
@@ -229,11 +229,11 @@ class ExperimentLoop:
                 read = partial(self._measure.curve, own, study.metric)
                 curve = reads.get((own.id, "curve"), read, once=True) if study.until is not None and own.step else None
                 trials[member.name] = replace(self._measure.running(own), curve=curve or ())
-        if roster.active:
-            return replace(roster, trials=trials)
+        if experiment.active:
+            return replace(experiment, trials=trials)
         now = self._clock.now()
         return replace(
-            roster, trials=trials, cluster=ClusterReliability(*self._store.ledger.failures(now - 30 * DAY, now), self._costs.currency)
+            experiment, trials=trials, cluster=ClusterReliability(*self._store.ledger.failures(now - 30 * DAY, now), self._costs.currency)
         )
 
     def _member(self, job: Job, start: MemberStart, now: float) -> tuple[Job, JobEvent]:

@@ -129,12 +129,12 @@ def send_own(nodes: Sequence[Node], step: int) -> None:
 
 def seen_in(nodes: Sequence[Node], state: Group) -> GroupObservation:
     agents = {node.index: AgentObservation(node.index, node.status()) for node in nodes}
-    return look(*map(agents.pop, state.spec.lineup), others=tuple(agents.values()))
+    return look(*map(agents.pop, state.spec.active_indexes), others=tuple(agents.values()))
 
 
 async def fetch(nodes: Sequence[Node], state: Group) -> list[str]:
     """Let the nodes fetch ``state.restore`` as planned, and return their problems."""
-    lineup = {node.index: node for node in nodes if node.index in state.spec.lineup}
+    lineup = {node.index: node for node in nodes if node.index in state.spec.active_indexes}
     assert state.restore is not None
     for node in lineup.values():
         node.fetch.hold_ranks()

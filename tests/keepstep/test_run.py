@@ -152,13 +152,13 @@ def test_restore_once_and_first(shm: Path) -> None:
 def test_metrics_that_are_not_finite_are_counted_on_the_board(shm: Path) -> None:
     """The first step of each, and since when they persist: three reports in a row, whatever lies between them."""
     run = plain_run(shm)
-    board = StatusPage.open(shm / "board-0")
+    status_page = StatusPage.open(shm / "board-0")
     seen = []
     for loss in (1.0, math.nan, 1.0, math.inf, None, 1e400, -math.inf, 2.0):
         run.step(**({} if loss is None else {"loss": loss}))
-        seen.append(board.read().nonfinite_since)
+        seen.append(status_page.read().nonfinite_since)
     assert seen == [0, 0, 0, 0, 0, 0, 4, 0]
-    assert board.read().nonfinite == {"loss": 2}
+    assert status_page.read().nonfinite == {"loss": 2}
 
 
 def test_a_checkpoint_records_whether_its_metrics_were_finite(shm: Path, tmp_path: Path) -> None:
@@ -185,11 +185,11 @@ def test_a_non_numeric_metric_is_named(shm: Path) -> None:
 
 def test_phases(shm: Path) -> None:
     run = plain_run(shm)
-    board = StatusPage.open(shm / "board-0")
+    status_page = StatusPage.open(shm / "board-0")
     run.step()
     with run.phase("eval"):
-        assert board.read().phase == "eval"
-    assert board.read().phase == "step"
+        assert status_page.read().phase == "eval"
+    assert status_page.read().phase == "step"
     with pytest.raises(ValueError, match="nap"):
         run.phase("nap").__enter__()
 

@@ -376,7 +376,7 @@ class SimAgent:
             copies=tuple(self.copies),
             parity=(self.parity,) if self.parity else (),
             lineage=self.lineage,
-            lineup=self.spec.lineup_hash if stopped else None,
+            lineup=self.spec.active_nodes_hash if stopped else None,
             inbox=self.inbox,
             broken_links=self._broken(now),
             network_s=self.network_s,

@@ -67,7 +67,7 @@ class Audit:
         if len(groups) != 1 or key not in self._reported:
             return 0.0, now - placed_at + slack
         (group,) = groups
-        if group.group.books.opened_at != group.made_at:  # a coordinator found no state, so unwatched gaps are free
+        if group.group.time_account.opened_at != group.made_at:  # a coordinator found no state, so unwatched gaps are free
             return sum(self._sheets[key].values()), now - placed_at + slack
         lead_in = group.made_at - placed_at
         least = 0.0 if slack else min(lead_in, UNWATCHED_START_S)

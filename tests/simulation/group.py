@@ -114,7 +114,7 @@ class SimGroup:
     @property
     def agents(self) -> list[SimAgent]:
         """Those of the lineup."""
-        return [self.everyone[index] for index in self.group.spec.lineup] if self.everyone else []
+        return [self.everyone[index] for index in self.group.spec.active_indexes] if self.everyone else []
 
     @property
     def reserved(self) -> list[SimAgent]:
@@ -329,7 +329,7 @@ class SimGroup:
 
     def _do(self, action: object, spec: GroupSpec, now: float) -> None:
         """``spec`` has the lineup at the time of the order."""
-        reachable = [self.everyone[index] for index in spec.lineup if index in self.everyone and self.everyone[index].answers]
+        reachable = [self.everyone[index] for index in spec.active_indexes if index in self.everyone and self.everyone[index].answers]
         match action:
             case StopRanks(generation):
                 for agent in reachable:
@@ -348,8 +348,8 @@ class SimGroup:
                     if agent.may_launch(generation, now) and now >= self.storage.away_until:
                         self._check_launch(agent, action, spec, now)
                         agent.launch(generation, restore, await_step, [self.everyone[spec.neighbor(agent.index, s)] for s in (1, -1)], now)
-                        ports = [self.everyone[index].inbox for index in spec.lineup]
-                        agent.parity_group = covered_members(spec, ports)[spec.lineup.index(agent.index)]
+                        ports = [self.everyone[index].inbox for index in spec.active_indexes]
+                        agent.parity_group = covered_members(spec, ports)[spec.active_indexes.index(agent.index)]
                         if not restore.pending:
                             self._allow_restore(agent, spec)
             case PauseRanks(generation, step):
@@ -410,7 +410,8 @@ class SimGroup:
         others = [a for a in self.everyone.values() if a is not agent]
         rules = {
             "never two live copies of a rank": not any(
-                (a.living and a.generation != launch.generation) or (a.ghosts_until > now and a.index not in spec.lineup) for a in others
+                (a.living and a.generation != launch.generation) or (a.ghosts_until > now and a.index not in spec.active_indexes)
+                for a in others
             ),
             "a state has one history": is_one_history(self.agents, launch.restore),
             "the snapshots of a lost attempt are used": bool(self.group.protection.rollbacks)
@@ -449,8 +450,8 @@ class SimGroup:
             self.violations.append(f"the newest state stays until its resume has passed: node {agent.index} of {self.key}, {agent.restore}")
 
     def _allow_restore(self, agent: SimAgent, spec: GroupSpec) -> None:
-        lineup = [a for a in map(self.everyone.__getitem__, spec.lineup) if a.generation == agent.generation and a.fetching]
-        if not all(a.has_state for a in lineup) or (len(lineup) == len(spec.lineup) and lacks_old_ranks(lineup)):
+        lineup = [a for a in map(self.everyone.__getitem__, spec.active_indexes) if a.generation == agent.generation and a.fetching]
+        if not all(a.has_state for a in lineup) or (len(lineup) == len(spec.active_indexes) and lacks_old_ranks(lineup)):
             self.violations.append(f"ranks restore only when all nodes have the state: node {agent.index} of {self.key}, {agent.restore}")
         agent.allow_restore()
 

@@ -57,7 +57,7 @@ class Job:
 
     @property
     def agents(self) -> list[Agent]:
-        return [self.local.actors[index].agent for index in self.group.spec.lineup if index in self.local.actors]
+        return [self.local.actors[index].agent for index in self.group.spec.active_indexes if index in self.local.actors]
 
     async def until(self, holds: Callable[[], Any]) -> None:
         await self.local.until(holds, WAIT_S)
@@ -87,9 +87,9 @@ class Job:
 
     async def replace(self, position: int) -> int | None:
         self.allow(0)
-        generation, index = self.group.generation.number, self.group.roster.next_index
+        generation, index = self.group.generation.number, self.group.membership.next_index
         await self.local.lose_nodes(self.group.spec.nodes[position])
-        await self.until(lambda: self.group.roster.lost)
+        await self.until(lambda: self.group.membership.lost)
         await self.local.coordinator.grant(Grant((NodePlace(index, f"n{index}"),)), 1)
         return await self.restored(generation)
 
@@ -137,8 +137,8 @@ def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(play
         assert job.outcomes() == [(2, 0, 1, "exact"), (5, 0, 0, "unverified")]
         assert "0 steps lost, 1 repeated on purpose; verification: exact" in job.events(EventReason.RECOVERED)
         assert job.saved_weights() == {4: 10}
-        assert job.group.books.seconds[Bucket.VERIFICATION] > 0
-        assert Bucket.REPEATED_STEPS not in job.group.books.seconds
+        assert job.group.time_account.seconds[Bucket.VERIFICATION] > 0
+        assert Bucket.REPEATED_STEPS not in job.group.time_account.seconds
 
     play(story, 2, every_steps=4)
 

@@ -178,7 +178,7 @@ class Agent:
 
     @_handles(AdoptActiveNodes)
     async def regroup(self, order: AdoptActiveNodes) -> AgentStatus:
-        await self._generations.adopt_lineup(order)
+        await self._generations.adopt_active_nodes(order)
         return self.status()
 
     @_handles(DropSnapshots)
@@ -276,7 +276,7 @@ class Agent:
         for step in order.steps:
             unpin_snapshots(self.context.shm, self.context.training_ranks, step)
         if self.ranks.living and self.ranks.all_training:
-            await asyncio.to_thread(self.snapshots.drop_other_lineups)
+            await asyncio.to_thread(self.snapshots.drop_reassigned_state)
 
     @_handles(RequestCheckpoint)
     async def request_checkpoint(self, order: RequestCheckpoint) -> None:

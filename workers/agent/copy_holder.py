@@ -81,7 +81,7 @@ class CopyHolder:
     async def follow(self, term: int) -> FollowResponse:
         previous_term = self.leader.term
         self.leader.accept(max(term, previous_term))
-        if (state := self.keeper.kept.state) and state.group.roster.needs_copy:  # another node may be fetching from our predecessor
+        if (state := self.keeper.kept.state) and state.group.membership.needs_copy:  # another node may be fetching from our predecessor
             async with self._order:
                 await self._seal()
         return FollowResponse(self.status(), previous_term, self.keeper.kept.state, self.keeper.kept.stamp)
@@ -131,7 +131,7 @@ class CopyHolder:
             sketches=self._survey.sketches,
             replica_samples=self._survey.samples.digests,
             saving=self._shares.progress,
-            lineup=self.spec.lineup_hash if self._adoption else UNSORTED,
+            lineup=self.spec.active_nodes_hash if self._adoption else UNSORTED,
             inbox=self.port.address,
             copy=CopyStatus(max(steps, default=0), problem=self.store.shortage, sender_end=self._lifeline.find_end()),
         )
@@ -152,7 +152,7 @@ class CopyHolder:
         async with self._order:
             await self._seal()
             self._adoption = max(self._adoption or order, order, key=lambda one: one.stamp)
-            if self._adoption.lineup != self.spec.lineup:
+            if self._adoption.lineup != self.spec.active_indexes:
                 known = {place.index: place for place in (*self.spec.nodes, *self._adoption.newcomers)}
                 self.spec = replace(self.spec, nodes=tuple(known[index] for index in self._adoption.lineup))
                 self._shares = self._make_share_writer()

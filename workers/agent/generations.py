@@ -1,7 +1,7 @@
 """A recovery, as one node sees it. The coordinator orders each step:
 
 1. ``stop`` ends the ranks, and lists the snapshots that they left.
-2. ``adopt_lineup`` takes the node's new place, if nodes have left or joined.
+2. ``adopt_active_nodes`` takes the node's new place, if nodes have left or joined.
 3. ``open_rendezvous``, ``prepare_files`` and ``launch`` start the next generation.
 4. ``fetch_state`` and ``allow_restore`` complete the state, if the new ranks wait for it.
 
@@ -107,7 +107,7 @@ class GenerationController:
             if not self._is_surveyed and not self._ranks.reports():
                 await self._snapshots.take_survey(self._ranks.generation)
 
-    async def adopt_lineup(self, order: AdoptActiveNodes) -> None:
+    async def adopt_active_nodes(self, order: AdoptActiveNodes) -> None:
         """Take this node's place in the newest lineup that any order has named."""
         context = self._context
         if order.stamp > self._adoption.stamp:
@@ -124,9 +124,9 @@ class GenerationController:
             if order.owns_folder:
                 context.storage.expect_owner()
             await self._snapshots.staging.clear()
-            context.adopt_lineup(nodes)
+            context.adopt_active_nodes(nodes)
             self._parts.keeper.adopt(nodes)
-            self._snapshots.reset_for_lineup()
+            self._snapshots.reset_for_new_ranks()
             await self._snapshots.take_survey(self._ranks.generation)
             context.notify_change()
 
@@ -263,7 +263,7 @@ class GenerationController:
         if self._snapshots.redundancy.has_outgrown_restore():
             async with self._lock:  # a stop must not list what is being removed
                 if self._ranks.living:
-                    await asyncio.to_thread(self._snapshots.drop_other_lineups)
+                    await asyncio.to_thread(self._snapshots.drop_reassigned_state)
 
     async def check_success_files(self) -> None:
         """Set ``missing_files``, once all ranks have succeeded."""

@@ -46,7 +46,7 @@ class NodeContext:
         """The training and the serving ranks of this node."""
         return self.spec.processes_on(self.index)
 
-    def adopt_lineup(self, nodes: tuple[NodePlace, ...]) -> None:
+    def adopt_active_nodes(self, nodes: tuple[NodePlace, ...]) -> None:
         self.spec = replace(self.spec, nodes=nodes)
 
     def close(self) -> None:

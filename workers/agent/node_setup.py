@@ -88,7 +88,7 @@ class NodeSetup:
         context = self._context
         preparation = self._preparation
         preparation.use_working_dir(working_dir)
-        is_first = context.index == context.spec.lineup[0]
+        is_first = context.index == context.spec.active_indexes[0]
         runtime = await run_in_thread(prepare_node, preparation, is_first)
         for text in preparation.changed_inputs.values():
             context.notes.add(0, EventReason.SETTINGS_CHANGED, text)

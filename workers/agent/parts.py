@@ -124,7 +124,7 @@ def open_parts(
     inherited = inheritance.take_over(spec) if may_inherit else None
     clear_staged(context.shm)
     keeper = StateKeeper(context.shm, isolation.key)
-    context.adopt_lineup(keeper.kept.nodes or spec.nodes)
+    context.adopt_active_nodes(keeper.kept.nodes or spec.nodes)
     keeper.adopt(context.spec.nodes)
 
     # Get ready to run processes.

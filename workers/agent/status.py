@@ -108,7 +108,7 @@ def collect_status(parts: AgentParts, generations: GenerationController, changes
         fetch=snapshots.fetch.status,
         saving=snapshots.shares.progress,
         fenced=generations.fenced,
-        lineup=context.spec.lineup_hash if stopped else None,
+        lineup=context.spec.active_nodes_hash if stopped else None,
         inbox=parts.port.address,
         broken_links=parts.network.links.broken(),
         network_s=parts.network.links.limit_s,

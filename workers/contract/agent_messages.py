@@ -254,7 +254,7 @@ class AgentStatus:
     saving: SaveProgress | None = None  # this node's share of a checkpoint
     problem_kind: FailureClass = FailureClass.UNKNOWN  # who is to blame for ``problem``, as far as one node can tell
     fenced: int = -1  # generations up to this one were stopped and never start again
-    lineup: int | None = None  # ``lineup_hash`` of the one by which it has sorted its snapshots; None while ranks run
+    lineup: int | None = None  # ``active_nodes_hash`` of the one by which it has sorted its snapshots; None while ranks run
     inbox: PeerAddress = field(kw_only=True)  # this agent's port
     broken_links: tuple[BrokenLink, ...] = ()
     network_s: float = math.inf  # it ends its ranks when a link is silent for this long

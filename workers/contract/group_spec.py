@@ -201,19 +201,19 @@ class GroupSpec:
         return math.ceil(self.world_size / self.resources.processes_per_node)
 
     @cached_property
-    def lineup(self) -> tuple[int, ...]:
+    def active_indexes(self) -> tuple[int, ...]:
         """Indexes of ``nodes``."""
         return tuple(place.index for place in self.nodes)
 
     @cached_property
-    def lineup_hash(self) -> int:
+    def active_nodes_hash(self) -> int:
         """Names the lineup in a message of constant size. Python hashes numbers alike in every process."""
-        return hash(self.lineup)
+        return hash(self.active_indexes)
 
     @cached_property
     def positions(self) -> dict[int, int]:
         """The position of each node in the lineup, by index."""
-        return {index: position for position, index in enumerate(self.lineup)}
+        return {index: position for position, index in enumerate(self.active_indexes)}
 
     def __getstate__(self) -> dict[str, object]:
         """Leave the cached values out of messages."""
@@ -236,7 +236,7 @@ class GroupSpec:
     @cached_property
     def _ring(self) -> tuple[list[int], dict[int, int]]:
         """The indexes of the nodes in the order of the ring, and where each one is in it."""
-        ring = [self.lineup[position] for position in order_ring([place.name for place in self.nodes])]
+        ring = [self.active_indexes[position] for position in order_ring([place.name for place in self.nodes])]
         return ring, {index: at for at, index in enumerate(ring)}
 
     def neighbor(self, index: int, side: int) -> int:

@@ -255,7 +255,7 @@ class Coordinator:
     def _adoption(self) -> AdoptActiveNodes:
         spec = self.group.spec
         newcomers = tuple(place for place in spec.nodes if place.index not in self.spec.positions)
-        return AdoptActiveNodes((self.shell.term, self.shell.sequence), spec.lineup, newcomers, spec.owns_folder)
+        return AdoptActiveNodes((self.shell.term, self.shell.sequence), spec.active_indexes, newcomers, spec.owns_folder)
 
     async def _launch(self, action: LaunchGeneration) -> None:
         spec = self.group.spec
@@ -265,20 +265,21 @@ class Coordinator:
             action.generation, has_state, find_rejected(self.group.history.failures), self.group.protection.needs_resume_arguments
         )
         rendezvous, arguments = await asyncio.gather(
-            self.agents.call_one(spec.lineup[0], OpenRendezvous(action.generation, hosts)), self.agents.call_one(spec.lineup[0], files)
+            self.agents.call_one(spec.active_indexes[0], OpenRendezvous(action.generation, hosts)),
+            self.agents.call_one(spec.active_indexes[0], files),
         )
         if arguments is None:
             return
         peers: tuple[str, ...] = ()
         if find_strategy(spec.framework, spec.strategy).peer_variables:
-            by_node = await asyncio.gather(*(self.agents.call_one(index, ReservePorts(action.generation)) for index in spec.lineup))
+            by_node = await asyncio.gather(*(self.agents.call_one(index, ReservePorts(action.generation)) for index in spec.active_indexes))
             peers = tuple(peer for node in by_node for peer in node)
         if self.group.spec != spec:
             return
         order = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous)
         inboxes = [a.status.inbox for a in self._observation().agents if a.status]
         orders = build_launch_orders(replace(order, peers=peers, arguments=arguments), spec, inboxes)
-        await self._send_launches(dict(zip(spec.lineup, orders, strict=True)), hosts)
+        await self._send_launches(dict(zip(spec.active_indexes, orders, strict=True)), hosts)
 
     async def _send_launches(self, orders: Mapping[int, LaunchOrder], hosts: tuple[str, ...]) -> None:
         """Add ``hosts``, which grow with the job, only for agents that do not have them."""
@@ -300,7 +301,7 @@ class Coordinator:
     async def _store_outputs(self, order: StoreOutputs) -> None:
         shared = await self.agents.call(ShareFiles(order.generation))
         failed = next((result for result in shared.values() if result.problem), None)
-        result = failed if failed is not None else await self.agents.call_one(self.group.spec.lineup[0], order)
+        result = failed if failed is not None else await self.agents.call_one(self.group.spec.active_indexes[0], order)
         if order.generation == self.group.generation.number:
             self._outputs = result
 
@@ -366,7 +367,7 @@ class Coordinator:
                 return dict.fromkeys(spec.processes_on(index), "  its node does not respond")
             return dict.fromkeys(spec.processes_on(index), "  not running") | found
 
-        return {rank: text for node in await asyncio.gather(*map(of_node, spec.lineup)) for rank, text in node.items()}
+        return {rank: text for node in await asyncio.gather(*map(of_node, spec.active_indexes)) for rank, text in node.items()}
 
     async def open_exec(self, order: ExecOrder) -> tuple[int, str]:
         """Return the node of the command's rank, and the command with secrets masked. Raises ValueError if it is not possible now."""
@@ -381,7 +382,7 @@ class Coordinator:
         spec = self.group.spec
         if rank >= spec.processes:
             raise ValueError(f"the job has shrunk, and now has only ranks 0 to {spec.processes - 1}")
-        index = spec.lineup[rank // spec.resources.processes_per_node]
+        index = spec.active_indexes[rank // spec.resources.processes_per_node]
         try:
             return index, await self.agents.call_one(index, order)
         except RayTaskError as error:

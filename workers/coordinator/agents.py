@@ -130,7 +130,7 @@ class AgentPool:
         for agent, found in zip(agents, await asyncio.gather(*calls, return_exceptions=True), strict=True):
             if isinstance(found, BaseException):
                 _log.warning("a copy holder does not respond: %s", found)
-            elif found.state and (place := found.state.group.roster.copy.holder) and place.index == found.status.index:
+            elif found.state and (place := found.state.group.membership.copy.holder) and place.index == found.status.index:
                 self._add([place])
                 self._agents[place.index], answers[place.index] = agent, found
         return answers
@@ -162,8 +162,8 @@ class AgentPool:
         if group.spec is not self._spec.value:
             self._spec = PickledArgument(group.spec)
         self._add(group.members)
-        self._holders |= group.roster.copy.indexes
-        self._stand_ins = [place.index for place in group.roster.leaving if place.index in self._holders]
+        self._holders |= group.membership.copy.indexes
+        self._stand_ins = [place.index for place in group.membership.leaving if place.index in self._holders]
         members = {place.index for place in group.members}
         for index in self._watchers.keys() - members:
             self._watchers.pop(index).cancel()
@@ -299,7 +299,7 @@ class AgentPool:
         """Send an order to the lineup, or to all agents but copy holders. One stands in for an absent lineup. See ``call_each``."""
         if everyone:
             return await self.call_each({index: order for index in self._agents if index not in self._holders})
-        nodes = [index for index in self._spec.value.lineup if index not in without]
+        nodes = [index for index in self._spec.value.active_indexes if index not in without]
         return await self.call_each(dict.fromkeys(nodes or self._stand_ins, order))
 
     async def call_each(self, orders: Mapping[int, AgentOrder[ResponseT]], state: StatePayload = None) -> Mapping[int, ResponseT]:
@@ -317,7 +317,7 @@ class AgentPool:
 
     def each(self) -> list[Callable[[AgentOrder[Any]], Awaitable[Any]]]:
         """Return ``call_one`` for each agent of the lineup, in its order."""
-        return [partial(self.call_one, index) for index in self._spec.value.lineup]
+        return [partial(self.call_one, index) for index in self._spec.value.active_indexes]
 
     def save(self, state: SavedGroup, keepers: Iterable[int]) -> asyncio.Event:
         """Send a state to its keepers. The event is set once one of them has it."""

@@ -122,7 +122,7 @@ class CatalogReader:
         group = self.group()
         if group.result.outcome not in FINAL_OUTCOMES:
             return
-        spec, sheet = self.spec, build_timesheet(group, group.books.until)
+        spec, sheet = self.spec, build_timesheet(group, group.time_account.until)
         ended = RunEnded(
             spec.job_id,
             spec.attempt,

@@ -29,7 +29,7 @@ from workers.policy.snapshots.copy_holders import correct_safe_steps
 
 KEEPERS = 8
 RANKS_PER_SECOND = 256  # in reports to the server, on average
-BOOKS_S = 60.0  # between saves, if only steps and books change
+TIME_ACCOUNT_S = 60.0  # between saves, if only steps and account change
 TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
 FIND_S = 60.0  # the same for a new group, or while an agent may know a newer state
 
@@ -43,7 +43,7 @@ def _find_newest_state(found: Collection[FollowResponse], keepers: int) -> tuple
     kept = max((one.state for one in found if one.state is not None), key=lambda state: state.stamp, default=None)
     if kept and len(kept.group.members) > keepers:  # a spare gets no stamps, so it cannot tell whether it is still a keeper
         witnesses = {one.status.index for one in found if one.stamp > (0, 0)}
-        if witnesses.isdisjoint(kept.group.spec.lineup):
+        if witnesses.isdisjoint(kept.group.spec.active_indexes):
             return kept, True
     return kept, any(one.stamp > (kept.stamp if kept else (0, 0)) for one in found)
 
@@ -52,7 +52,7 @@ def takeover_timeout_s(found: Collection[FollowResponse], missing: Collection[in
     """Return how many seconds a takeover waits for the ``missing`` agents."""
     kept, outdated = _find_newest_state(found, keepers)
     # A silent node that is not in the saved lineup may have replaced one, and know a newer state.
-    complete = kept is not None and not outdated and set(missing) <= set(kept.group.spec.lineup)
+    complete = kept is not None and not outdated and set(missing) <= set(kept.group.spec.active_indexes)
     return TAKE_OVER_S if complete or ending else FIND_S
 
 
@@ -62,12 +62,12 @@ def _with_progress_of(saved: Group, group: Group) -> Group:
     if later and saved_later:
         group = group.with_protection(later_stage=replace(later, step=saved_later.step))
     progress = replace(saved.progress, reports_steps=group.progress.reports_steps)
-    return replace(group, books=saved.books, progress=progress)
+    return replace(group, time_account=saved.time_account, progress=progress)
 
 
 def _strip_for_saving(group: Group) -> Group:
     """Return the group without what a successor can ask the agents for."""
-    return replace(group, ranks=(), serving=(), books=replace(group.books, times={}))
+    return replace(group, ranks=(), serving=(), time_account=replace(group.time_account, times={}))
 
 
 class CoordinatorCore:
@@ -114,7 +114,7 @@ class CoordinatorCore:
         if (
             saved is not None
             and keepers == self.keepers
-            and group.books.until // BOOKS_S == saved.books.until // BOOKS_S
+            and group.time_account.until // TIME_ACCOUNT_S == saved.time_account.until // TIME_ACCOUNT_S
             and _with_progress_of(saved, _strip_for_saving(group)) == saved
         ):
             return decision, False
@@ -138,10 +138,10 @@ class CoordinatorCore:
         """Return the nodes whose agents carry out an action."""
         spec = self.group.spec
         if isinstance(action, RestartRank):
-            return (spec.lineup[action.rank // spec.resources.processes_per_node],)
+            return (spec.active_indexes[action.rank // spec.resources.processes_per_node],)
         if isinstance(action, ChangeActiveNodes):
-            return tuple(place.index for place in self.group.members if place not in self.group.roster.bystanders)
-        return spec.lineup
+            return tuple(place.index for place in self.group.members if place not in self.group.membership.bystanders)
+        return spec.active_indexes
 
     def carries_state(self, recipients: Collection[int]) -> bool:
         """Return whether the state travels with an order. If not, a keeper must have it first, and the order carries only its stamp."""

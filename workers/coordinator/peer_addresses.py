@@ -23,7 +23,7 @@ def build_launch_orders(order: LaunchOrder, spec: GroupSpec, ports: Sequence[Pee
     return [
         replace(
             order,
-            neighbors=tuple(ports[spec.positions[spec.neighbor(spec.lineup[at], side)]] for side in (1, -1)),
+            neighbors=tuple(ports[spec.positions[spec.neighbor(spec.active_indexes[at], side)]] for side in (1, -1)),
             parity_group=group,
             parent=ports[parent_of(at)] if at else None,
             children=tuple(ports[child] for child in children_of(at, count)),

@@ -31,7 +31,7 @@ def is_at_rung(group: Group) -> bool:
 
 def refuse_early(group: Group, seen: GroupObservation, now: float) -> Group:
     """Refuse before the ranks are disturbed, if saving would probably fail."""
-    if group.roster.vacate is not None and group.roster.vacate.urgent:
+    if group.membership.vacate is not None and group.membership.vacate.urgent:
         return group
     if group.checkpointing.failures or seen.storage_hangs:
         return _refuse(group, now, "its last checkpoint could not be written")
@@ -41,8 +41,8 @@ def refuse_early(group: Group, seen: GroupObservation, now: float) -> Group:
 
 
 def _refuse(group: Group, now: float, why: str) -> Group:
-    assert group.roster.vacate is not None
-    text = f"{group.roster.vacate.why}, but the job cannot save its state, so it keeps running: {why}"
+    assert group.membership.vacate is not None
+    text = f"{group.membership.vacate.why}, but the job cannot save its state, so it keeps running: {why}"
     return group.with_membership(refusal=why).with_event(now, EventReason.NODES_CHANGING, text)
 
 
@@ -56,9 +56,9 @@ def save_and_vacate(group: Group, seen: GroupObservation, now: float) -> Transit
     if is_at_rung(group):  # also without a checkpoint, because it would pause again after each step
         unsaved = f"its newest state could not be saved: {last}" if last else ""
         return close_group(group, now, Outcome.STOPPED, Reason.AT_RUNG, unsaved)
-    if group.roster.vacate is not None and group.roster.should_vacate:
+    if group.membership.vacate is not None and group.membership.should_vacate:
         if last is None:
-            return close_group(group, now, Outcome.STOPPED, Reason.PREEMPTED, group.roster.vacate.why)
+            return close_group(group, now, Outcome.STOPPED, Reason.PREEMPTED, group.membership.vacate.why)
         group = _refuse(group, now, last)
     return replace(group.go(CoordinatorState.STOPPING, now), checkpointing=group.checkpointing.without_last_tries())
 

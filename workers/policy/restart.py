@@ -100,7 +100,7 @@ def decide_group(group: Group, seen: GroupObservation, now: float) -> GroupDecis
     group, actions = decide_checkpointing(group, seen, now)
     group, sending = direct_copies(group, seen, now)
     actions += (*separate_replicas(group, seen), *sending)
-    actions = (*turn.actions, *restarts, *tasks, *actions, *release_held(group, seen), *map(ReleaseNode, group.roster.retired))
+    actions = (*turn.actions, *restarts, *tasks, *actions, *release_held(group, seen), *map(ReleaseNode, group.membership.retired))
     return replace(turn, group=update_time_account(group, now), actions=actions)
 
 
@@ -118,11 +118,11 @@ def _decide_transition(group: Group, seen: GroupObservation, now: float) -> Tran
         return repair
     if group.end is not None and (group.stage in _ENDS_AT_ONCE or is_awaiting_state(group, seen)):
         group = end_idle_group(group, now)
-    if group.roster.should_vacate and group.stage in _BETWEEN_GENERATIONS and not _is_state_on_its_way(group):
+    if group.membership.should_vacate and group.stage in _BETWEEN_GENERATIONS and not _is_state_on_its_way(group):
         group = group.go(CoordinatorState.SAVING, now)
     if must_save_now(group, seen, now):
         group = group.stop_training(CoordinatorState.SAVING, now)
-    if group.roster.lost and group.stage in _BETWEEN_GENERATIONS:
+    if group.membership.lost and group.stage in _BETWEEN_GENERATIONS:
         return handle_lost_nodes(group, seen, now)
     if group.stage in (CoordinatorState.WARMING, CoordinatorState.LAUNCHING, CoordinatorState.TRAINING) and (
         crash := judge_launcher_crash(group, seen, now)
@@ -135,7 +135,7 @@ def _decide_transition(group: Group, seen: GroupObservation, now: float) -> Tran
 
 def _is_state_on_its_way(group: Group) -> bool:
     """Return whether a new lineup must get the state before that can be saved."""
-    return group.roster.is_untried and not (group.depends_on_holder and group.roster.lost)
+    return group.membership.is_untried and not (group.depends_on_holder and group.membership.lost)
 
 
 def _end_must_wait(group: Group, seen: GroupObservation, now: float) -> bool:
@@ -143,9 +143,9 @@ def _end_must_wait(group: Group, seen: GroupObservation, now: float) -> bool:
     is_cancel = seen.end is not None and not seen.end.will_resume
     if is_cancel and group.storage_wait is not None and now - group.storage_wait.since > SHORT_OUTAGE_S:
         return False
-    if is_cancel and group.roster.lost and not group.roster.spares and choose_active_nodes(group, now) is None:
+    if is_cancel and group.membership.lost and not group.membership.spares and choose_active_nodes(group, now) is None:
         return False  # a cancelled job gets no more nodes
-    changing = group.fetching or group.roster.is_untried or bool(group.roster.lost and group.roster.spares)
+    changing = group.fetching or group.membership.is_untried or bool(group.membership.lost and group.membership.spares)
     return seen.end is not None and seen.end.save and changing and now - seen.end.at < SETTLE_S
 
 
@@ -353,7 +353,7 @@ def _decide_stopping(group: Group, seen: GroupObservation, now: float) -> Transi
 def _decide_save(group: Group, seen: GroupObservation, now: float) -> Transition:
     if group.end is not None or group.result.outcome is not None:
         return decide_saving(group, seen, now)
-    if group.depends_on_holder and not (group.roster.should_vacate or is_at_rung(group)):
+    if group.depends_on_holder and not (group.membership.should_vacate or is_at_rung(group)):
         return save_copy(group, seen, now)
     return save_and_vacate(group, seen, now)
 

@@ -179,7 +179,7 @@ def close_group(group: Group, now: float, outcome: Outcome, reason: Reason, mess
 def _keeps_files(group: Group, seen: GroupObservation, now: float) -> bool:
     """Return whether the group stays for files of the script that an object store has not accepted yet."""
     request = seen.end or group.end
-    is_urgent = group.roster.vacate is not None and group.roster.vacate.urgent
+    is_urgent = group.membership.vacate is not None and group.membership.vacate.urgent
     has_time = any(now < shutdown.deadline for shutdown in seen.shutdowns.values())
     if (request is not None and not request.will_resume) or (is_urgent and not has_time):
         return False

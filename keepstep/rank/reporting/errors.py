@@ -38,8 +38,8 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
     mask = SecretMask(*([environment[name] for name in known[kind]] for kind in ("secret", "doubtful")))
     files = NodeFiles(Path(known["shm"]))
     with contextlib.suppress(OSError, ValueError):  # the folder is gone; the agent still sees the exit code
-        board = StatusPage.open(files.status_page(known["rank"]))
-        status = board.read()
+        status_page = StatusPage.open(files.status_page(known["rank"]))
+        status = status_page.read()
         if status.failed_at is not None:  # keep the first error of a rank
             return
         handled = error.__context__ if isinstance(error, SystemExit) else None
@@ -53,7 +53,7 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
         if earlier is not None and earlier.is_internal and report.type.endswith(CHILD_FAILED):
             report = earlier
         write_error(files.error(known["rank"]), report)
-        board.failed()
+        status_page.failed()
 
 
 def read_error(path: Path) -> ErrorReport | None:

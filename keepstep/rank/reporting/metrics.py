@@ -30,8 +30,8 @@ class MetricPublisher:
 
     It covers all steps only after ``settle``."""
 
-    def __init__(self, board: StatusPage, history: MetricBuffer | None, queue: DeviceQueue | None = None) -> None:
-        self._board, self._history, self._queue = board, history, queue
+    def __init__(self, status_page: StatusPage, history: MetricBuffer | None, queue: DeviceQueue | None = None) -> None:
+        self._status_page, self._history, self._queue = status_page, history, queue
         self._pending: deque[tuple[int, float, MetricValues]] = deque()  # step, Unix time, values
         self._lock = threading.RLock()  # any thread may enter a phase
         self._first_nonfinite: dict[str, int] = {}  # metric -> first non-finite step of this generation
@@ -96,7 +96,7 @@ class MetricPublisher:
         self._nonfinite_steps = (*self._nonfinite_steps, step) if bad else ()
         self.nonfinite_since = self._nonfinite_steps[0] if len(self._nonfinite_steps) >= PERSISTENT else 0
         self._nonfinite_steps = self._nonfinite_steps[:PERSISTENT]
-        self._board.metrics(metrics, self._first_nonfinite, self.nonfinite_since)
+        self._status_page.metrics(metrics, self._first_nonfinite, self.nonfinite_since)
 
 
 def _iter_pending_values(metrics: MetricValues) -> Iterator[LateValue]:

@@ -24,12 +24,12 @@ from keepstep.reasons import EventReason
 
 
 class RankReporter:
-    """``board``, ``metrics`` and ``tracer`` are None outside a job."""
+    """``status_page``, ``metrics`` and ``tracer`` are None outside a job."""
 
     def __init__(self, environment: RankConfig) -> None:
         self._environment = environment
-        self.board = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank)) if environment.shm else None
-        self.earlier = self.board.read() if self.board else None  # an earlier process of this rank may have run a stage
+        self.status_page = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank)) if environment.shm else None
+        self.earlier = self.status_page.read() if self.status_page else None  # an earlier process of this rank may have run a stage
         self.metrics: MetricPublisher | None = None
         self.tracer: StepTracer | None = None
         self.queue: DeviceQueue | None = None
@@ -42,24 +42,24 @@ class RankReporter:
     def begin(self, framework: FrameworkAdapter, job_steps: int, parts: Callable[[], dict[str, Any]]) -> None:
         """Start measuring, and show the agent that this process reports steps. ``parts`` returns those of the current stage."""
         shm, place = self._environment.shm, self._environment.place
-        if self.board and shm:
+        if self.status_page and shm:
             warn = partial(self.warn, EventReason.RECORD_INCOMPLETE)
             has_curves = place.rank in (0, place.world_size - 1)  # in a pipeline, the last rank has the loss
             history = MetricBuffer(shm, place.generation, warn, job_steps > 0, place.rank > 0) if has_curves else None
             self.queue = framework.queue
-            self.metrics = MetricPublisher(self.board, history, self.queue)
-            self.tracer = StepTracer(framework, self.board, NodeFiles(shm).trace(place.rank))
+            self.metrics = MetricPublisher(self.status_page, history, self.queue)
+            self.tracer = StepTracer(framework, self.status_page, NodeFiles(shm).trace(place.rank))
             if self._environment.trial:
                 from keepstep.rank.reporting.trial_tracer import TrialTracer  # other jobs never load it
 
-                self.tracer = tracer = TrialTracer(framework, self.board, self._environment, parts, job_steps)
+                self.tracer = tracer = TrialTracer(framework, self.status_page, self._environment, parts, job_steps)
                 self._step_times = tracer.step_times
         STOPWATCH.reset(self.earlier.times if self.earlier else None)
-        PROGRESS.attach(self.board)
-        if self.board:
-            self.board.attach()
+        PROGRESS.attach(self.status_page)
+        if self.status_page:
+            self.status_page.attach()
             if self.earlier and self.earlier.phase is RankPhase.DONE:
-                self.board.phase(RankPhase.START)
+                self.status_page.phase(RankPhase.START)
 
     def first_step(self, framework: FrameworkAdapter) -> None:
         """Note that a rank that trains alone on one device waits for no other."""
@@ -69,28 +69,28 @@ class RankReporter:
 
     def restored(self, elastic: bool) -> None:
         """Show the agent that this rank no longer needs the state that it resumed from."""
-        if self.board and not self._reported_restore:
-            self.board.restored(self._environment.restore.step if self._environment.restore else 0)
-        if self.board:
-            self.board.allow_resize(elastic)
+        if self.status_page and not self._reported_restore:
+            self.status_page.restored(self._environment.restore.step if self._environment.restore else 0)
+        if self.status_page:
+            self.status_page.allow_resize(elastic)
         self._reported_restore = True
 
     def step_finished(self, job_steps: int, metrics: dict[str, Any] | None) -> None:
-        """Publish a step. Call it only if there is a ``board``. Raises ValueError for a metric that is not a number."""
-        assert self.board is not None
+        """Publish a step. Call it only if there is a ``status_page``. Raises ValueError for a metric that is not a number."""
+        assert self.status_page is not None
         if self.current_phase is not RankPhase.STEP:
             self.set_phase(RankPhase.STEP)
         if self.metrics and metrics is not None:
             self.metrics.publish(job_steps, metrics)
         elif self.metrics and self.queue:
             self.metrics.publish_arrived()
-        self.board.times(job_steps, self._step_times())
-        self.board.finish_step(job_steps, unix_time(), self._phases_s)
+        self.status_page.times(job_steps, self._step_times())
+        self.status_page.finish_step(job_steps, unix_time(), self._phases_s)
         self._phases_s = 0.0
 
     def settle_metrics(self) -> None:
         """Wait for the metrics that are still on the device, and publish them."""
-        if self.board and self.metrics:  # a fork has no board
+        if self.status_page and self.metrics:  # a fork has no status page
             self.metrics.settle()
 
     @contextlib.contextmanager
@@ -109,8 +109,8 @@ class RankReporter:
             self.tracer.stop()  # the trace of a long evaluation could fill the memory
         self.current_phase = phase
         STOPWATCH.phase(phase)
-        if self.board:
-            self.board.phase(phase)
+        if self.status_page:
+            self.status_page.phase(phase)
 
     def warn(self, reason: EventReason, key: str, text: str) -> None:
         """Print ``text`` and add it to the job's events, once for each ``key``."""

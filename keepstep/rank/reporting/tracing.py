@@ -22,8 +22,8 @@ NO_PROFILER = "the script uses no framework with a profiler. KeepStep can profil
 
 
 class StepTracer:
-    def __init__(self, framework: FrameworkAdapter, board: StatusPage, folder: Path) -> None:
-        self._framework, self._board, self._folder = framework, board, folder
+    def __init__(self, framework: FrameworkAdapter, status_page: StatusPage, folder: Path) -> None:
+        self._framework, self._status_page, self._folder = framework, status_page, folder
         self._profiler = contextlib.ExitStack()
         self._steps: int | None = None  # traced so far; None: the profiler is off
         self._thread: int | None = None  # the one that started the profiler
@@ -33,7 +33,7 @@ class StepTracer:
             self._steps += 1
             if self._steps >= STEPS:
                 self.stop()
-        elif self._board.trace_request:
+        elif self._status_page.trace_request:
             STOPWATCH.timed(BETWEEN_STEPS, self._toggle)()
 
     def state_changed(self, shared: Any, own: Any) -> None:
@@ -49,7 +49,7 @@ class StepTracer:
             STOPWATCH.timed(BETWEEN_STEPS, self._toggle)()
 
     def _toggle(self) -> None:
-        self._board.phase(RankPhase.EVAL)  # either may take longer than timeouts.hang_s
+        self._status_page.phase(RankPhase.EVAL)  # either may take longer than timeouts.hang_s
         try:
             if self._steps is not None:
                 self._profiler.close()
@@ -59,7 +59,7 @@ class StepTracer:
         except Exception as error:
             self._answer(f"the profiler failed with {type(error).__name__}: {error}")
         finally:
-            self._board.phase(RankPhase.STEP)
+            self._status_page.phase(RankPhase.STEP)
 
     def _start_profiler(self) -> None:
         profiler = self._framework.trace(self._folder, self._end)
@@ -73,4 +73,4 @@ class StepTracer:
     def _answer(self, problem: str | None) -> None:
         with contextlib.suppress(OSError):
             (self._folder / RESULT).write_text(json.dumps([self._steps or 0, problem]))
-        self._steps, self._board.trace_request = None, False
+        self._steps, self._status_page.trace_request = None, False

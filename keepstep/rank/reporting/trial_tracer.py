@@ -34,12 +34,17 @@ class TrialTracer(StepTracer):
     """``parts`` returns those of the current stage. ``job_steps``: finished before this process."""
 
     def __init__(
-        self, framework: FrameworkAdapter, board: StatusPage, environment: RankConfig, parts: Callable[[], dict[str, Any]], job_steps: int
+        self,
+        framework: FrameworkAdapter,
+        status_page: StatusPage,
+        environment: RankConfig,
+        parts: Callable[[], dict[str, Any]],
+        job_steps: int,
     ) -> None:
         trial, place = environment.trial, environment.place
         assert trial is not None
         assert environment.shm is not None
-        super().__init__(framework, board, NodeFiles(environment.shm).trace(place.rank))
+        super().__init__(framework, status_page, NodeFiles(environment.shm).trace(place.rank))
         self._facts = TrialFactsLogger(framework, place.world_size, parts) if place.rank == 0 else None
         measures_speed = not (trial.fingerprints or trial.pauses or environment.role) and trial.last_step - job_steps >= SHORTEST_TRIAL
         self._wants_profile = measures_speed
@@ -109,6 +114,6 @@ class TrialTracer(StepTracer):
     def _announced(self) -> contextlib.ExitStack:
         """Starting and stopping may take longer than timeouts.hang_s."""
         ending = contextlib.ExitStack()
-        self._board.phase(RankPhase.EVAL)
-        ending.callback(self._board.phase, RankPhase.STEP)
+        self._status_page.phase(RankPhase.EVAL)
+        ending.callback(self._status_page.phase, RankPhase.STEP)
         return ending

@@ -85,7 +85,7 @@ class StageSnapshotter:
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
         self._slots = SLOTS  # number that fit into memory, as last reported
         self.background = BackgroundCopier(framework)
-        self.verifier = ResumeVerifier(environment, framework, stage, reporter.board)
+        self.verifier = ResumeVerifier(environment, framework, stage, reporter.status_page)
         self._replica = ReplicaDigester(environment, framework, stage)
         self._start_s = 0.0  # that it took to start the copy in the background
         self._resumed_at: int | None = None  # the first step after a restart that has kept the interval
@@ -131,8 +131,8 @@ class StageSnapshotter:
             return
         if self.writer.has_removed_slots:
             self.wait_for_copy()
-        stage, board, every = self._stage, self._reporter.board, self._environment.every_steps
-        assert board is not None
+        stage, status_page, every = self._stage, self._reporter.status_page, self._environment.every_steps
+        assert status_page is not None
         self._replica.step_finished()
         step, flight = stage.job_steps, self.background.flight
         if step == self._reached_step == self.writer.newest:  # the snapshot from before the restart serves this stage
@@ -143,8 +143,8 @@ class StageSnapshotter:
         if flight and (flight.has_ended or flight.draft.header.pinned):  # the coordinator gives up on a pin that is two steps late
             self.wait_for_copy()
         if not self.background.flight:
-            self.writer.tend((every is not None and -step % every <= PIN_LEAD) or board.checkpoint_request >= step)
-        pin = (every is not None and step % every == 0) or board.checkpoint_request == step
+            self.writer.tend((every is not None and -step % every <= PIN_LEAD) or status_page.checkpoint_request >= step)
+        pin = (every is not None and step % every == 0) or status_page.checkpoint_request == step
         self.overdue = self.overdue or self.interval.due(step)
         pin = (pin or self._pin_overdue) and step != self._reached_step  # storage has that one
         self._pin_overdue = pin and stage.delays_snapshot
@@ -153,7 +153,7 @@ class StageSnapshotter:
             return
         verdict, stops = self.writer.verdict(), self._agreement.stop_at == step
         due = self.overdue or (verdict is not None and is_behind(verdict, step, self.interval.every))
-        due = due or self._is_before_last(step, board.pause_request)
+        due = due or self._is_before_last(step, status_page.pause_request)
         # Ranks that do not wait for each other may be steps apart, and no step would be complete on all. Then only pinned snapshots help.
         due = due and not self._framework.ranks_may_drift(stage.parts) and not stage.feeds.may_clear_up()
         if pin or stops or due:

@@ -67,7 +67,7 @@ class _BaseSample:
 class ResumeVerifier:
     """Serves one stage, and does nothing before ``begin``. ``sample_seconds``: what the newest sample has cost."""
 
-    def __init__(self, environment: RankConfig, framework: FrameworkAdapter, stage: TrainingStage, board: StatusPage | None) -> None:
+    def __init__(self, environment: RankConfig, framework: FrameworkAdapter, stage: TrainingStage, status_page: StatusPage | None) -> None:
         self._environment, self._framework, self._stage = environment, framework, stage
         self._place = environment.place
         self._job = os.environ.get("KEEPSTEP_JOB_ID", "")
@@ -85,7 +85,7 @@ class ResumeVerifier:
         self._slots = [0] * RANK_SLOTS  # the base step in each
         self._pinned_step = 0
         self._step_seconds = self.sample_seconds = 0.0
-        self._board, self._nan_watch = board, NanWatch()
+        self._status_page, self._nan_watch = status_page, NanWatch()
         self._unchecked: deque[tuple[int, LateSample]] = deque()  # for NaN, with their steps
         self._earlier_nan_step = 0  # since which the stage before was NaN, until this one has sound weights
 
@@ -102,13 +102,13 @@ class ResumeVerifier:
         """A snapshot knows since when it is NaN, because its coordinator may be lost before it rolls back."""
         self._earlier_nan_step = self._nan_since
         is_newest = self._origin.get("nan_until") == self._stage.job_steps  # else a later stage has followed
-        if self._board and is_newest and self._origin.get("job") == self._job:
-            self._board.mark_weights(self._origin["nan_since"], is_ruined=True)
+        if self._status_page and is_newest and self._origin.get("job") == self._job:
+            self._status_page.mark_weights(self._origin["nan_since"], is_ruined=True)
         self._nan_watch = NanWatch(follows_nan=self._nan_since > 0)
 
     @property
     def _nan_since(self) -> int:
-        return self._board.nan_since if self._board else 0
+        return self._status_page.nan_since if self._status_page else 0
 
     def mark_snapshot(self, own: RankLocalState) -> None:
         """Add what ties a snapshot to its sketch."""
@@ -181,8 +181,8 @@ class ResumeVerifier:
         while self._unchecked and self._unchecked[0][1].has_arrived():
             step, sample = self._unchecked.popleft()
             is_ruined = self._nan_watch.is_ruined(sample.wait())
-            if self._board and is_ruined is not None:
-                self._board.mark_weights(step, is_ruined)
+            if self._status_page and is_ruined is not None:
+                self._status_page.mark_weights(step, is_ruined)
             if self._earlier_nan_step and not self._nan_since and self._environment.shm:
                 text, self._earlier_nan_step = NAN_STAGE.format(self._earlier_nan_step), 0
                 leave_note(self._environment.shm, self._place.rank, EventReason.DIVERGED, text, text)

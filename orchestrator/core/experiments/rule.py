@@ -30,10 +30,10 @@ WORDS = {
 
 
 def decide_experiment(
-    job: Job, roster: ExperimentView, parents: Mapping[str, AwaitedJob], hold: JobHold | None, now: float
+    job: Job, experiment: ExperimentView, parents: Mapping[str, AwaitedJob], hold: JobHold | None, now: float
 ) -> tuple[Job, ExperimentDecision]:
     assert job.set_state is not None
-    moves = ExperimentDecision(replace(job.set_state, counts=roster.counts))
+    moves = ExperimentDecision(replace(job.set_state, counts=experiment.counts))
     if job.chain.awaits and job.desired is DesiredJobState.RUN:
         step = chains.decide_chained_job(replace(job, state=_S.PENDING, suspended_at=None), parents, now)
         moves.events += step.events
@@ -42,9 +42,9 @@ def decide_experiment(
         moves.state = replace(moves.state, ending=ExperimentOutcome(_S.CANCELLED, Reason.CANCELLED, ""))
     if moves.state.ending is None:
         may_start = job.desired is DesiredJobState.RUN and hold is None
-        (sweep.advance_sweep if job.spec.sweep else study.advance_study)(job, roster, moves, may_start, now)
-    moves.cancels = moves.state.ending is not None and not all(state.final for state in roster.counts)
-    state, reason, message = _status(job, roster, moves, hold)
+        (sweep.advance_sweep if job.spec.sweep else study.advance_study)(job, experiment, moves, may_start, now)
+    moves.cancels = moves.state.ending is not None and not all(state.final for state in experiment.counts)
+    state, reason, message = _status(job, experiment, moves, hold)
     if (state, reason) != (job.state, job.reason):
         moves.events.append(JobEvent(job.id, now, str(reason), message))
     return replace(
@@ -54,12 +54,12 @@ def decide_experiment(
         message=message,
         set_state=moves.state,
         ended_at=now if state.final else None,
-        started_at=job.started_at or (now if roster.counts.keys() - {_S.PENDING} else None),
+        started_at=job.started_at or (now if experiment.counts.keys() - {_S.PENDING} else None),
         suspended_at=(job.suspended_at or now) if state is _S.SUSPENDED else None,
     ), moves
 
 
-def _status(job: Job, roster: ExperimentView, moves: ExperimentDecision, hold: JobHold | None) -> tuple[JobState, str, str]:
+def _status(job: Job, experiment: ExperimentView, moves: ExperimentDecision, hold: JobHold | None) -> tuple[JobState, str, str]:
     ending, counts = moves.state.ending, summarize_members(job, moves.state)
     if ending is not None and not moves.cancels:
         return ending.state, ending.reason, ending.message or f"cancelled; {counts}"
@@ -67,19 +67,19 @@ def _status(job: Job, roster: ExperimentView, moves: ExperimentDecision, hold: J
         return _S.CANCELLING, Reason.CANCEL_REQUESTED, f"cancel requested; {counts}"
     if ending is not None:
         return _S.RUNNING, Reason.TRAINING, f"ending its other members; {counts}"
-    runs = any(state in roster.counts for state in WORDS["running"])
+    runs = any(state in experiment.counts for state in WORDS["running"])
     if job.desired is DesiredJobState.SUSPEND or hold is not None:
         reason, text = Reason.SUSPENDED, f"suspended; {counts}"
         if job.desired is DesiredJobState.RUN and hold is not None:
             reason, text = hold.reason, f"suspended, because {hold.why}; {counts}; {hold.remedy}"
-        if runs or _S.PENDING in roster.counts:
+        if runs or _S.PENDING in experiment.counts:
             return job.state, Reason.SUSPEND_REQUESTED, f"its members are saving their state; {counts}"
         return _S.SUSPENDED, reason, text
-    first = None if runs else next((seen.job for seen in roster.active if seen.job and not seen.job.state.final), None)
+    first = None if runs else next((seen.job for seen in experiment.active if seen.job and not seen.job.state.final), None)
     stuck = first is not None and first.reason not in (Reason.SUBMITTED, Reason.AT_RUNG, Reason.RESUMED)
     why_stuck = f"{first.name}: {mark_source(first.message, first.message_source)}" if first and stuck else ""
-    text = "; ".join(filter(None, (counts, why_stuck, roster.problem)))
-    if job.started_at is None and not roster.counts.keys() - {_S.PENDING}:
+    text = "; ".join(filter(None, (counts, why_stuck, experiment.problem)))
+    if job.started_at is None and not experiment.counts.keys() - {_S.PENDING}:
         return _S.PENDING, first.reason if first else Reason.SUBMITTED, text
     return _S.RUNNING, Reason.TRAINING, text
 

@@ -48,21 +48,21 @@ def has_result(seen: MemberObservation) -> bool:
     return seen.job is not None and (seen.job.state is JobState.SUCCEEDED or is_paused_at_rung(seen.job))
 
 
-def advance_sweep(job: Job, roster: ExperimentView, moves: ExperimentDecision, may_start: bool, now: float) -> None:
+def advance_sweep(job: Job, experiment: ExperimentView, moves: ExperimentDecision, may_start: bool, now: float) -> None:
     sweep = job.spec.sweep
     assert sweep is not None
-    for seen in roster.active:
-        _settle(sweep, seen, roster.scores.get(seen.member.number), moves, now)
+    for seen in experiment.active:
+        _settle(sweep, seen, experiment.scores.get(seen.member.number), moves, now)
     left = moves.state.total - moves.state.started
-    failed, others = roster.counts.get(JobState.FAILED, 0), roster.counts.keys() & {JobState.SUCCEEDED, JobState.SUSPENDED}
+    failed, others = experiment.counts.get(JobState.FAILED, 0), experiment.counts.keys() & {JobState.SUCCEEDED, JobState.SUSPENDED}
     if left and failed >= HOPELESS and not others:
         text = f"its first {failed} members failed, so it starts no more. {_see_failed(job)}"
-        if not roster.active:  # else one of those may still get a result
+        if not experiment.active:  # else one of those may still get a result
             moves.state = replace(moves.state, ending=ExperimentOutcome(JobState.FAILED, Reason.MEMBERS_FAILED, text))
-    elif may_start and (left or roster.due):
-        _start(job, roster.due, min(MOST_STARTS, sweep.max_parallel - len(roster.active) + len(moves.members)), moves)
-    elif roster.everyone and not left:
-        _judge(job, sweep, roster.everyone, moves, now)
+    elif may_start and (left or experiment.due):
+        _start(job, experiment.due, min(MOST_STARTS, sweep.max_parallel - len(experiment.active) + len(moves.members)), moves)
+    elif experiment.everyone and not left:
+        _judge(job, sweep, experiment.everyone, moves, now)
 
 
 def _settle(sweep: Sweep, seen: MemberObservation, score: MemberScore | None, moves: ExperimentDecision, now: float) -> None:

@@ -18,7 +18,7 @@ from keepstep.protocol.status_page import StatusPage
 
 run = keepstep.start()
 run.restore(weight=torch.ones(2, device=run.device))
-board = StatusPage.open(Path(os.environ["KEEPSTEP_SHM"], f"board-{run.rank}"))
+status_page = StatusPage.open(Path(os.environ["KEEPSTEP_SHM"], f"board-{run.rank}"))
 loss = torch.zeros((), device=run.device)
 simulated_device.is_slow = True
 
@@ -51,7 +51,7 @@ def kinds():
     gc.collect()
     assert graph() is None
     assert simulated_device.counts["syncs"] == waits
-    assert board.read().metrics == {}
+    assert status_page.read().metrics == {}
 
 
 def errors():
@@ -99,8 +99,8 @@ def ends_stage():
 
 
 def pauses():
-    board.pause_request = 5
-    signal.signal(signal.SIGALRM, lambda *_: board.read().phase == "paused" and kill())
+    status_page.pause_request = 5
+    signal.signal(signal.SIGALRM, lambda *_: status_page.read().phase == "paused" and kill())
     signal.setitimer(signal.ITIMER_REAL, 0.02, 0.02)
     train(9)
 

@@ -60,10 +60,10 @@ def test_keras(warm_tensorflow: Warm, shm: Path, devices: str, otherwise: str) -
 
 def test_times_of_a_killed_rank_match_its_steps(warm: Warm, shm: Path) -> None:
     warm.run(shm, 1, "train_bound.py data loader killed", [-9])
-    board = StatusPage.open(shm / "board-0").read()
-    assert board.times is not None
-    assert board.times.steps == board.step - 1 == 21
-    assert board.times.seconds == pytest.approx(board.steps[-1][1] - board.steps[0][1], rel=0.03)
+    status_page = StatusPage.open(shm / "board-0").read()
+    assert status_page.times is not None
+    assert status_page.times.steps == status_page.step - 1 == 21
+    assert status_page.times.seconds == pytest.approx(status_page.steps[-1][1] - status_page.steps[0][1], rel=0.03)
 
 
 @pytest.mark.parametrize(

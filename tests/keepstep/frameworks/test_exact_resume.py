@@ -48,8 +48,8 @@ def test_torch_killed_twice(warm: Warm, shm: Path, tmp_path: Path) -> None:
     assert newest_complete_step(shm, 1) == 7
     (second,) = warm.run(shm, 1, "train_torch.py 12 kill:0:9", [-9], from_memory(7), KEEPSTEP_EVERY_STEPS="5")
     assert second["restored=7"] == "source=memory"
-    board = StatusPage.open(shm / "board-0").read()
-    assert (board.restored, board.step, board.reports_steps) == (7, 9, True)
+    status_page = StatusPage.open(shm / "board-0").read()
+    assert (status_page.restored, status_page.step, status_page.reports_steps) == (7, 9, True)
 
     assert stage_checkpoint(record.url, shm, "staged", [0], 1) is None
     (third,) = warm.run(shm, 1, "train_torch.py 12", [0], {"step": 5, "source": "storage", "staged": "staged"}, KEEPSTEP_EVERY_STEPS="5")

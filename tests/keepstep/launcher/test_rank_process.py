@@ -44,8 +44,8 @@ def test_a_script_ends_as_in_a_plain_interpreter(launcher: Launched, case: str, 
 def test_place_of_a_rank(launcher: Launched) -> None:
     code, printed = launcher.run("place")
     assert (code, printed) == (0, f"True True {launcher.next - 1}\n")
-    board = StatusPage.open(launcher.shm / f"board-{launcher.next - 1}").read()
-    assert (board.generation, board.reports_steps, board.failed_at) == (5, False, None)
+    status_page = StatusPage.open(launcher.shm / f"board-{launcher.next - 1}").read()
+    assert (status_page.generation, status_page.reports_steps, status_page.failed_at) == (5, False, None)
 
 
 @pytest.mark.parametrize(

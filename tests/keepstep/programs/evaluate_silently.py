@@ -10,11 +10,11 @@ from pathlib import Path
 import keepstep
 from keepstep.protocol.status_page import StatusPage
 
-board, counts = StatusPage.open(Path(os.environ["KEEPSTEP_SHM"]) / "board-0"), []
+status_page, counts = StatusPage.open(Path(os.environ["KEEPSTEP_SHM"]) / "board-0"), []
 
 
 def note(*_, **__):
-    counts.append(board.read().progress)
+    counts.append(status_page.read().progress)
 
 
 def with_keras():

@@ -16,9 +16,9 @@ from workers.agent.ranks.rank_reports import StepTimeWindow
 
 run = keepstep.start()
 shm = Path(os.environ["KEEPSTEP_SHM"])
-board = StatusPage.open(shm / "board-0")
+status_page = StatusPage.open(shm / "board-0")
 NodeFiles(shm).trace(0).mkdir()
-board.trace_request = True
+status_page.trace_request = True
 bound = None
 
 
@@ -42,17 +42,17 @@ with run.strategy.scope():
 run._session.stage.attach("slow", lambda: pause("checkpoint"))
 model.fit(dataset(7, "data"), callbacks=[KeepStep(run)], verbose=0)
 for bound in ("compute", "checkpoint", "data"):
-    window = StepTimeWindow(start=board.read().times)
+    window = StepTimeWindow(start=status_page.read().times)
     validation = dataset(1, "compute", 1) if bound == "compute" else None
     model.fit(dataset(22, "data"), validation_data=validation, callbacks=[KeepStep(run)], verbose=0)
-    print(f"bound={bound}", json.dumps(vars(window.moved(board.read().times).recent)))
+    print(f"bound={bound}", json.dumps(vars(window.moved(status_page.read().times).recent)))
 tf.random.set_seed(0)
 tf.config.experimental.enable_op_determinism()  # forbids the timestamps that the graph has by now
 model.fit(dataset(2, "data"), verbose=0)
 model.fit(dataset(2, "data"), callbacks=[KeepStep(run)], verbose=0)
 NodeFiles(shm).trace(0).rename(shm / "first-trace")
 NodeFiles(shm).trace(0).mkdir()
-board.trace_request = True
+status_page.trace_request = True
 run.step()
 tf.profiler.experimental.start(str(shm / "own"))  # raises if our profiler still runs
 tf.profiler.experimental.stop(save=False)

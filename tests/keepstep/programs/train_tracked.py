@@ -46,14 +46,14 @@ def moved(net):
     import tensorboardX
 
     def kill():
-        while board.read().phase != "paused":
+        while status_page.read().phase != "paused":
             time.sleep(0.001)
         os.kill(os.getpid(), signal.SIGKILL)
 
     wandb.init()
-    writer, board = tensorboardX.SummaryWriter(flush_secs=120), run._session.reporter.board
+    writer, status_page = tensorboardX.SummaryWriter(flush_secs=120), run._session.reporter.status_page
     run.restore(model=net)
-    board.pause_request = 3
+    status_page.pause_request = 3
     threading.Thread(target=kill).start()
     while True:
         wandb.log({f"after_{run.steps}": 1})

@@ -35,14 +35,14 @@ def test_each_second_counts_once() -> None:
 
 
 def test_readers_see_only_valid_times_of_finished_steps(tmp_path: Path) -> None:
-    board = StatusPage.create(tmp_path / "board", 0, 1)
-    assert board.read().times is None
-    board.times(7, [1, 9, math.nan, 1, 2, 3, 0])
-    board.finish_step(7, 1.0)
-    board.times(8, [2, math.inf, 0, 0, 0, 0, 0])
-    assert board.read().times == StepTimes(1, 9, None, 1, 2, 3, 0)
-    board.finish_step(8, 2.0)
-    assert board.read().times is None
+    status_page = StatusPage.create(tmp_path / "board", 0, 1)
+    assert status_page.read().times is None
+    status_page.times(7, [1, 9, math.nan, 1, 2, 3, 0])
+    status_page.finish_step(7, 1.0)
+    status_page.times(8, [2, math.inf, 0, 0, 0, 0, 0])
+    assert status_page.read().times == StepTimes(1, 9, None, 1, 2, 3, 0)
+    status_page.finish_step(8, 2.0)
+    assert status_page.read().times is None
 
 
 def test_the_window_forgets_a_healthy_month() -> None:

@@ -103,7 +103,7 @@ def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
 def test_a_lost_node_costs_nothing_while_the_job_waits_for_another(run: Run) -> None:
     group = training(run, nodes=4)
     run.cluster.down = {"node1"}
-    until(run, lambda: group.group.roster.lost)
+    until(run, lambda: group.group.membership.lost)
     lost_at = run.clock.now()
     wait(run, 40)
     cancel(run)
@@ -115,7 +115,7 @@ def test_a_lost_node_costs_nothing_while_the_job_waits_for_another(run: Run) -> 
 def test_a_node_that_comes_back_costs_again(run: Run) -> None:
     group = training(run, nodes=4)
     run.cluster.unplugged["node1"] = run.clock.now()
-    until(run, lambda: group.group.roster.lost)
+    until(run, lambda: group.group.membership.lost)
     run.cluster.unplugged.clear()
     trains_again(run, group)
     before = ledger(run).totals
@@ -255,7 +255,7 @@ def test_a_job_pays_for_both_timesheets_if_all_state_is_lost(run: Run) -> None:
     for agent in group.reserved:
         agent.kept = CoordinatorBackup()
     group.coordinator_dies(run.clock.now(), back_in=3, forgets=True)
-    until(run, lambda: group.group.books.opened_at != group.made_at)
+    until(run, lambda: group.group.time_account.opened_at != group.made_at)
     cancel(run)
     assert ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at, abs=1)
 

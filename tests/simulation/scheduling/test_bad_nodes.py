@@ -35,7 +35,7 @@ def test_without_a_free_node_the_job_trains_on_and_disturbs_no_other(run: Run) -
     group = training(run, "elastic", nodes=2, min_nodes=1, priority=90)
     other = training(run, nodes=2, preemptible=True)
     run.cluster.flaws["node1"] = "slow"
-    until(run, lambda: group.group.roster.unwanted == 1)
+    until(run, lambda: group.group.membership.unwanted == 1)
     group.coordinator_dies(asked_at := run.clock.now(), back_in=1, forgets=True)
     until(run, lambda: run.clock.now() > asked_at + 40)
     assert (group.group.generation.number, other.group.generation.number, run.job(run.jobs[0]).turn.claim) == (0, 0, None)

@@ -64,7 +64,7 @@ def test_a_spare_is_not_recalled_for_a_job_that_cannot_use_it(run: Run) -> None:
     run.cluster.down = {"node3"}
     until(run, lambda: group.group.result.outcome)
     assert run.store.attempts(owner.key[0])[0].nodes_added == 1
-    assert owner.group.roster.spares
+    assert owner.group.membership.spares
 
 
 def test_the_checker_finds_a_spare_of_another_type(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -62,7 +62,7 @@ def test_a_replacement_comes_before_an_older_jobs_spare_and_the_queue(run: Run) 
     group = training(run, nodes=2)
     submit(run, nodes=1)
     run.cluster.down.add("node2")
-    until(run, lambda: group.group.roster.lost)
+    until(run, lambda: group.group.membership.lost)
     run.cluster.down.remove("node3")
     trains_again(run, group)
     assert [place.node_id for place in group.group.spec.nodes] == ["node1", "node3"]
@@ -73,7 +73,7 @@ def test_a_replacement_comes_before_an_older_jobs_spare_and_the_queue(run: Run) 
 def test_two_jobs_that_each_lost_a_node_do_not_wait_for_each_other_forever(run: Run) -> None:
     groups = [training(run, nodes=2), training(run, nodes=2)]
     run.cluster.down = {"node0", "node2"}
-    until(run, lambda: all(group.group.roster.lost for group in groups))
+    until(run, lambda: all(group.group.membership.lost for group in groups))
     until(run, lambda: {run.job(job_id).state for job_id in run.jobs} == {JobState.RUNNING, JobState.PENDING})
 
 
@@ -82,7 +82,7 @@ def test_a_job_saves_before_it_shrinks_for_a_drain(run: Run) -> None:
     group = training(run, "elastic", nodes=4, min_nodes=1)
     run.cluster.draining = {"node1"}
     trains_again(run, group)
-    assert (group.group.spec.lineup, group.group.checkpoint_step) == ((0, 2, 3), group.group.restore.step)
+    assert (group.group.spec.active_indexes, group.group.checkpoint_step) == ((0, 2, 3), group.group.restore.step)
 
 
 @pytest.mark.slow
@@ -91,7 +91,7 @@ def test_an_idle_spare_goes_to_a_job_that_lacks_a_node(run: Run, priority: int, 
     owner, group = training(run, nodes=1, spare_nodes=1), training(run, nodes=2, priority=priority)
     run.cluster.down = {"node3"}
     until(run, lambda: group.group.generation.number > 0 or group.group.result.outcome)
-    assert (group.group.result.outcome is None, not owner.group.roster.spares) == (gets_it, gets_it)
+    assert (group.group.result.outcome is None, not owner.group.membership.spares) == (gets_it, gets_it)
 
 
 def test_a_cordoned_spare_is_exchanged(run: Run) -> None:
@@ -104,4 +104,4 @@ def test_a_cordoned_spare_is_exchanged(run: Run) -> None:
 def test_a_spare_waits_for_a_job_with_a_higher_priority(run: Run) -> None:
     training(run, nodes=1, preemptible=False)
     submit(run, nodes=4, priority=90)
-    assert not training(run, nodes=1, spare_nodes=1, preemptible=True).group.roster.spares
+    assert not training(run, nodes=1, spare_nodes=1, preemptible=True).group.membership.spares

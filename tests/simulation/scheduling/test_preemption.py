@@ -102,7 +102,7 @@ def test_the_victim_stays_if_the_other_job_is_cancelled_in_time(run: Run) -> Non
     until(run, lambda: group.group.generation.move)
     run.service.cancel(run.jobs[1])
     trains_again(run, group)
-    assert (job(run, 0).attempt, group.group.result.outcome, group.group.roster.vacate) == (1, None, None)
+    assert (job(run, 0).attempt, group.group.result.outcome, group.group.membership.vacate) == (1, None, None)
 
 
 @pytest.mark.parametrize(("verb", "state"), [("cancel", JobState.CANCELLED), ("suspend", JobState.SUSPENDED)])

@@ -135,7 +135,9 @@ def test_the_next_attempt_learns_of_a_final_outcome(tmp_path: Path, outcome: Out
     asyncio.run(CatalogReader(first, lambda: over).leave_outcome())
     listing = CatalogReader(second, lambda: ASKED)
     asyncio.run(listing.read(ASKED.since))
-    left = RunEnded(first.job_id, 1, GENERATION, outcome, Reason.INCOMPLETE, "so it was", NOW, build_timesheet(over, over.books.until))
+    left = RunEnded(
+        first.job_id, 1, GENERATION, outcome, Reason.INCOMPLETE, "so it was", NOW, build_timesheet(over, over.time_account.until)
+    )
     assert listing.run_ended == (left if outcome in (Outcome.SUCCEEDED, Outcome.FAILED) else None)
     other = CatalogReader(spec(storage_url=str(tmp_path), job_id="job-y"), lambda: ASKED)
     asyncio.run(other.read(ASKED.since))

@@ -35,7 +35,7 @@ from workers.policy.restart import decide_group
 @pytest.fixture
 def bench(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     monkeypatch.syspath_prepend(str(Path(__file__).parents[3] / "benchmarks"))
-    monkeypatch.setattr(decision_loop, "BOOKS_S", math.inf)
+    monkeypatch.setattr(decision_loop, "TIME_ACCOUNT_S", math.inf)
     return __import__("coordinator")
 
 
@@ -173,7 +173,7 @@ def test_an_agent_remembers_its_lineup_and_hosts(tmp_path: Path) -> None:
             await one.until(lambda: agent.parts.launcher.ready)
             await agent.apply(1, AdoptActiveNodes((1, 9), (0, 1), (new,)))
             late = await agent.apply(1, AdoptActiveNodes((1, 8), (0,), ()))
-            assert late.lineup == replace(one.spec, nodes=(first, new)).lineup_hash
+            assert late.lineup == replace(one.spec, nodes=(first, new)).active_nodes_hash
             await one.until(lambda: StateKeeper(agent.context.shm).kept.nodes == (first, new), look=False)
             for one.generation, hosts in ((GENERATION, ("10.9.9.9",)), (GENERATION + 1, ())):
                 launched = await agent.apply(1, LaunchRanks(LaunchOrder(one.generation, NOTHING, 1, "127.0.0.1", 1, False, hosts=hosts)))

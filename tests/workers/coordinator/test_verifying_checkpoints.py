@@ -59,7 +59,7 @@ async def stop(group: Group, *, preempts: bool = False) -> int:
 
 async def last_ranks_verdict(group: Group) -> StepVerdict:
     await group.until(lambda: group.coordinator.group.generation.training)
-    shm = group.actors[group.spec.lineup[-1]].agent.context.shm
+    shm = group.actors[group.spec.active_indexes[-1]].agent.context.shm
     return await group.until(lambda: read_verdict(shm, group.spec.world_size - 1, group.spec.first_generation))
 
 

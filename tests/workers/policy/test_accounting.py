@@ -71,7 +71,7 @@ def test_steps_are_divided_as_the_ranks_measured_them(story: Story) -> None:
         "between_steps": 20,
         "ending": 5,
     }
-    assert story.group.books.new_steps == 21
+    assert story.group.time_account.new_steps == 21
 
 
 def test_waiting_for_the_evaluation_of_one_rank_is_not_communication(story: Story) -> None:
@@ -91,7 +91,7 @@ def test_a_hang_counts_from_the_last_step_and_lost_steps_count_once(story: Story
     story.launch(637, restored=10)
     story.step(660, 31)
     assert story.end(660) == START | {"productive": 30, "recovery": 610, "repeated_steps": 10}
-    assert story.group.books.new_steps == 31
+    assert story.group.time_account.new_steps == 31
 
 
 def test_a_move_is_not_a_failure_even_after_one(story: Story) -> None:
@@ -106,13 +106,13 @@ def test_the_start_after_a_lost_attempt_is_recovery() -> None:
     story = Story(follows_failure=True, first_generation=3, prior_best_step=15)
     story.launch(7, restored=10)
     story.step(19, 20)
-    assert (story.end(19), story.group.books.new_steps) == ({"recovery": 10, "repeated_steps": 4, "productive": 5}, 5)
+    assert (story.end(19), story.group.time_account.new_steps) == ({"recovery": 10, "repeated_steps": 4, "productive": 5}, 5)
 
 
 def test_the_steps_of_another_job_are_not_new() -> None:
     story = Story()
     story.launch(7, restored=500)
-    assert story.group.books.new_steps == 1
+    assert story.group.time_account.new_steps == 1
 
 
 def test_a_script_without_steps_is_not_called_productive() -> None:
@@ -155,12 +155,14 @@ def test_a_group_that_never_launched_only_started() -> None:
 def test_wrong_clocks_and_counters_neither_add_nor_remove_time(story: Story, step_at: float) -> None:
     story.ranks(20, step=5, step_at=step_at, times=StepTimes(4, 10, data_wait=50, communication=-3))
     story.step(30, 9)
-    assert min(story.group.books.seconds.values()) > 0
+    assert min(story.group.time_account.seconds.values()) > 0
     story.end(30)
 
 
 def test_a_coordinator_with_old_books_reaches_the_same_result(story: Story) -> None:
-    saved = story.group.books
+    saved = story.group.time_account
     story.step(20, 11, times=StepTimes(10, 10, data_wait=8))
     story.step(30, 21, times=StepTimes(20, 20, data_wait=9))
-    assert update_time_account(replace(story.group, books=saved), 35).books.seconds == pytest.approx(story.group.books.seconds)
+    assert update_time_account(replace(story.group, time_account=saved), 35).time_account.seconds == pytest.approx(
+        story.group.time_account.seconds
+    )

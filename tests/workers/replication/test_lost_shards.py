@@ -81,7 +81,7 @@ class Job:
 
     @property
     def agents(self) -> list[Agent]:
-        return [self.group.actors[index].agent for index in self.group.coordinator.group.spec.lineup if index in self.group.actors]
+        return [self.group.actors[index].agent for index in self.group.coordinator.group.spec.active_indexes if index in self.group.actors]
 
     def events(self, reason: EventReason) -> str:
         return "\n".join(event.message for event in self.group.coordinator.group.log.events if event.reason == reason)
@@ -108,8 +108,8 @@ class Job:
         generation, lineup = coordinator.group.generation.number, coordinator.group.spec.nodes
         await self.group.lose_nodes(*(lineup[at] for at in positions))
         if replaced:
-            await self.group.until(lambda: len(coordinator.group.roster.lost) == len(positions))  # or it would give the new nodes back
-            first = coordinator.group.roster.next_index
+            await self.group.until(lambda: len(coordinator.group.membership.lost) == len(positions))  # or it would give the new nodes back
+            first = coordinator.group.membership.next_index
             await coordinator.grant(Grant(tuple(NodePlace(index, f"n{index}") for index in range(first, first + len(positions)))), 1)
         return await self.restored(generation)
 
@@ -164,7 +164,7 @@ def test_survivors_save_the_share_of_a_lost_node(tmp_path: Path, monkeypatch: py
     async def story(job: Job) -> None:
         coordinator, stand_in = job.group.coordinator, job.agents[0]
         await job.group.lose_nodes(coordinator.group.spec.nodes[1])
-        await job.group.until(lambda: coordinator.group.roster.lost)
+        await job.group.until(lambda: coordinator.group.membership.lost)
         if suspended:
             await coordinator.end(0.0, True, 1)
         await job.group.until(lambda: coordinator.group.stage is CoordinatorState.ENDED, WAIT_S)

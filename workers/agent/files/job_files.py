@@ -110,7 +110,7 @@ class JobFileManager:
 
     @property
     def _is_first(self) -> bool:
-        return self._context.index == self._context.spec.lineup[0]
+        return self._context.index == self._context.spec.active_indexes[0]
 
     async def _prepare(self, order: PrepareFiles) -> tuple[str, ...] | None:
         self._cancel(lambda kind, of: kind == "retry")  # the next generation copies what is left

@@ -136,7 +136,7 @@ class RestartFiles:
             places.update(one.name for one in self.watch.checkpoints.list_all(tick) if is_below(one.name, OUTSIDE))
         self.has_places = bool(places)
         self.guard.hold(places, tick, yield_to_recovery if self.order.has_state else lambda: None)
-        if self._context.index == self._spec.lineup[0]:
+        if self._context.index == self._spec.active_indexes[0]:
             self._say(self.guard.describe_reach(), EventReason.RESTORING)
 
     def _is_rotation(self, name: str) -> bool:

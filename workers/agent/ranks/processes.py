@@ -300,12 +300,12 @@ class RankProcesses:
         metrics: dict[str, float] = {}
         for rank in map(self._ranks.get, (self._context.spec.world_size - 1, 0)):
             with contextlib.suppress(ValueError):
-                metrics |= rank.board.read().metrics if rank is not None and rank.board is not None else {}
+                metrics |= rank.status_page.read().metrics if rank is not None and rank.status_page is not None else {}
         return metrics
 
     def finished_step(self) -> int:
         """Return the newest step that a rank has finished. Any thread may call it."""
-        return max((board.step for rank in list(self._ranks.values()) if (board := rank.board)), default=0)
+        return max((status_page.step for rank in list(self._ranks.values()) if (status_page := rank.status_page)), default=0)
 
     def pids(self) -> dict[int, int]:
         """Return the process of each running rank."""
@@ -366,7 +366,7 @@ class RankProcesses:
 
     def list_status_pages(self) -> list[Path]:
         """Return the files of the running ranks' status pages."""
-        return [self._context.shm_files.status_page(number) for number in self.pids() if self._ranks[number].board]
+        return [self._context.shm_files.status_page(number) for number in self.pids() if self._ranks[number].status_page]
 
     def link_status_pages(self) -> None:
         for number in self.pids():
@@ -375,14 +375,14 @@ class RankProcesses:
     def training_status_page(self, number: int) -> StatusPage | None:
         """Return the status page of a rank that is running and has reported a step."""
         rank = self._ranks.get(number)
-        return rank.board if rank and rank.report.step and not rank.report.counted and rank.report.ended_at is None else None
+        return rank.status_page if rank and rank.report.step and not rank.report.counted and rank.report.ended_at is None else None
 
     # requests to running ranks
 
     def request_checkpoint(self, step: int) -> None:
         for rank in self._ranks.values():
-            if rank.board is not None:
-                rank.board.checkpoint_request = step
+            if rank.status_page is not None:
+                rank.status_page.checkpoint_request = step
 
     def separate_replicas(self) -> None:
         with contextlib.suppress(FileExistsError):
@@ -392,8 +392,8 @@ class RankProcesses:
 
     def request_pause(self, step: int) -> None:
         for rank in self._ranks.values():
-            if rank.board is not None:
-                rank.board.pause_request = min(step, self._context.spec.stop_at or step)
+            if rank.status_page is not None:
+                rank.status_page.pause_request = min(step, self._context.spec.stop_at or step)
 
     # shutdown
 

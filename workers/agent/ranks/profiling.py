@@ -38,7 +38,7 @@ class ProfileCollector:
 
     async def accept(self, profile: Profile) -> None:
         """Record the request. ``take`` must follow. Raises ValueError if the rank cannot be profiled now."""
-        if self._board(profile) is None:
+        if self._status_page(profile) is None:
             raise ValueError(f"rank {profile.rank} reports no steps at the moment. A profile needs a running script that calls run.step()")
         if profile.rank in self._busy:
             raise ValueError(f"rank {profile.rank} is already being profiled. Wait until that profile is ready")
@@ -71,18 +71,18 @@ class ProfileCollector:
                 _log.warning("cannot record the outcome of profile %s; trying again: %s", profile.id, error)
                 await asyncio.sleep(RETRY_S)
 
-    def _board(self, profile: Profile) -> StatusPage | None:
+    def _status_page(self, profile: Profile) -> StatusPage | None:
         return self._ranks.training_status_page(profile.rank) if self._ranks.generation == profile.generation else None
 
     async def _traced(self, profile: Profile) -> bool:
         """Ask the rank, and return whether it answered before it ended."""
-        if (board := self._board(profile)) is None:
+        if (status_page := self._status_page(profile)) is None:
             return False
-        board.trace_request = True
+        status_page.trace_request = True
         while True:
             await asyncio.sleep(POLL_S)
-            if not board.trace_request or self._board(profile) is None:
-                return not board.trace_request
+            if not status_page.trace_request or self._status_page(profile) is None:
+                return not status_page.trace_request
 
     def _store(self, profile: Profile, folder: Path) -> Profile:
         steps, problem = read_rank_json(folder / RESULT, tuple[int | None, str | None])

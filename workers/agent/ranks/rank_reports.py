@@ -39,34 +39,36 @@ def _subtract_times(start: StepTimes, end: StepTimes) -> StepTimes:
     return StepTimes(**fields)
 
 
-def apply_status_page(report: RankReport, board: StatusView, await_step: int) -> RankReport:
+def apply_status_page(report: RankReport, status_page: StatusView, await_step: int) -> RankReport:
     """Return the report with the status page's values. ``await_step``: the first step that no earlier generation has finished."""
-    new = [at for step, at in board.steps if step >= await_step]
+    new = [at for step, at in status_page.steps if step >= await_step]
     return replace(
         report,
-        state=RankState.RUNNING if (board.step or board.phase is RankPhase.SERVE) and report.state == RankState.LAUNCHED else report.state,
-        phase=board.phase,
-        phase_at=board.phase_at,
-        step=board.step or None,
-        step_at=board.step_at,
-        times=board.times,
-        step_seconds=statistics.median(board.gaps) if board.gaps else None,
-        longest_pause=board.longest_pause or None,
-        started_at=board.started_at,
-        restored=board.restored if board.restored_at else None,
-        restored_at=board.restored_at,
-        loaded_at=board.loaded_at,
-        first_step_at=board.first_step_at,
+        state=RankState.RUNNING
+        if (status_page.step or status_page.phase is RankPhase.SERVE) and report.state == RankState.LAUNCHED
+        else report.state,
+        phase=status_page.phase,
+        phase_at=status_page.phase_at,
+        step=status_page.step or None,
+        step_at=status_page.step_at,
+        times=status_page.times,
+        step_seconds=statistics.median(status_page.gaps) if status_page.gaps else None,
+        longest_pause=status_page.longest_pause or None,
+        started_at=status_page.started_at,
+        restored=status_page.restored if status_page.restored_at else None,
+        restored_at=status_page.restored_at,
+        loaded_at=status_page.loaded_at,
+        first_step_at=status_page.first_step_at,
         new_step_at=report.new_step_at or (min(new) if new else None),
-        failed_at=board.failed_at,
-        reports_steps=board.reports_steps,
-        has_left_trainer=board.has_left_trainer,
-        is_unasked=board.is_unasked,
-        elastic=board.elastic,
-        nonfinite=tuple(board.nonfinite.items()),
-        nonfinite_since=board.nonfinite_since or None,
-        finite_step=board.finite_step or None,
-        nan_step=board.nan_step or None,
+        failed_at=status_page.failed_at,
+        reports_steps=status_page.reports_steps,
+        has_left_trainer=status_page.has_left_trainer,
+        is_unasked=status_page.is_unasked,
+        elastic=status_page.elastic,
+        nonfinite=tuple(status_page.nonfinite.items()),
+        nonfinite_since=status_page.nonfinite_since or None,
+        finite_step=status_page.finite_step or None,
+        nan_step=status_page.nan_step or None,
     )
 
 
@@ -90,9 +92,9 @@ def apply_counted_steps(report: RankReport, counted: StatusView, await_step: int
     )
 
 
-def find_updates(board: StatusView, counted: StatusView | None) -> CountedUpdates | None:
+def find_updates(status_page: StatusView, counted: StatusView | None) -> CountedUpdates | None:
     """Return the counted updates, unless a reported step or a restore has followed them."""
-    if counted is None or counted.step_at is None or counted.step_at < max(board.step_at or 0.0, board.restored_at or 0.0):
+    if counted is None or counted.step_at is None or counted.step_at < max(status_page.step_at or 0.0, status_page.restored_at or 0.0):
         return None
     loaded = counted.restored if counted.restored_at else None
     return CountedUpdates(counted.step, loaded, counted.first_step_at or counted.step_at, counted.step_at)

@@ -38,7 +38,7 @@ class WatchedRank:
     shm: Path
     folders: list[str]  # where the rank writes; checked for a full disk when it fails
     last_words: FatalLineBuffer = field(default_factory=FatalLineBuffer)
-    board: StatusPage | None = None
+    status_page: StatusPage | None = None
     signs: LivenessTracker = field(default_factory=LivenessTracker)
     counted_page: StatusPage | None = None
     problem: str | None = None  # the first invalid value on its status page
@@ -53,18 +53,18 @@ class WatchedRank:
     def follow(self) -> None:
         """Like ``read_status_page``, but routine steps only count as signs of life. They reach the report with the next reading."""
         outline = self._read_outline()
-        if self.board is None or outline is None or outline != self._outline or time.monotonic() - self._read_at > REPORT_AGE_S:
+        if self.status_page is None or outline is None or outline != self._outline or time.monotonic() - self._read_at > REPORT_AGE_S:
             self.read_status_page()
             return
         if self._stepping is not None:
             self.signs.show((self._stepping.step or None, self._stage))
-        self.signs.count(self.board.batches, self.signs.thread)
+        self.signs.count(self.status_page.batches, self.signs.thread)
         self._read_verdict()
 
     def _read_outline(self) -> object:
         """Return a value that changes with all that is urgent; None if only a complete reading can tell."""
         report = self.report
-        pages = [page for page in (self.board, self.counted_page) if page]
+        pages = [page for page in (self.status_page, self.counted_page) if page]
         if report.failed_at or report.phase is RankPhase.RESTORE or any(page.is_truncated for page in pages):
             return None
         if not report.reports_steps and self.counted_page is None and self._read_counted():
@@ -83,42 +83,50 @@ class WatchedRank:
         """Update the report from the status page."""
         report = self.report
         outline, self._outline = self._read_outline(), None  # first, so that a change during this reading leads to another
-        if any(page and page.is_truncated for page in (self.board, self.counted_page)):
-            self.board = self.counted_page = None
+        if any(page and page.is_truncated for page in (self.status_page, self.counted_page)):
+            self.status_page = self.counted_page = None
             self.problem = self.problem or "its status page was truncated"
-        if self.board is None:
+        if self.status_page is None:
             with contextlib.suppress(OSError, ValueError):
-                self.board = StatusPage.open(NodeFiles(self.shm).status_page(report.rank))
-        if self.board is None:
+                self.status_page = StatusPage.open(NodeFiles(self.shm).status_page(report.rank))
+        if self.status_page is None:
             return
         try:
-            board = self.board.read()
+            status_page = self.status_page.read()
         except ValueError:  # the script has overwritten it; a rank without a status page counts as silent
             self.problem = self.problem or "a step, a phase or a time is impossible"
             return
-        self.problem = self.problem or board.problem
-        if board.generation != report.generation:
-            self.board = None
+        self.problem = self.problem or status_page.problem
+        if status_page.generation != report.generation:
+            self.status_page = None
             return
-        self.is_terminated = board.is_terminated
+        self.is_terminated = status_page.is_terminated
         self._read_verdict()
-        counted = None if board.reports_steps else self._read_counted()
-        updates = find_updates(board, counted)
-        if board.step or board.restored_at:  # after a stage with reported steps, updates are not the job's steps
+        counted = None if status_page.reports_steps else self._read_counted()
+        updates = find_updates(status_page, counted)
+        if status_page.step or status_page.restored_at:  # after a stage with reported steps, updates are not the job's steps
             counted = None
         if report.counted and counted is None:
             report, self.window = report.without_counted_steps(), StepTimeWindow()
-        shown = apply_status_page(report, board, self.order.await_step)
+        shown = apply_status_page(report, status_page, self.order.await_step)
         shown = apply_counted_steps(shown, counted, self.order.await_step) if counted else shown
-        read = board.progress if board.phase is RankPhase.RESTORE else None  # a large resize takes minutes
-        self._stage = board.generation, board.phase, board.phase_at, board.restored_at, board.reports_steps, board.failed_at, read
-        stepping = self.counted_page if updates or counted else self.board
+        read = status_page.progress if status_page.phase is RankPhase.RESTORE else None  # a large resize takes minutes
+        self._stage = (
+            status_page.generation,
+            status_page.phase,
+            status_page.phase_at,
+            status_page.restored_at,
+            status_page.reports_steps,
+            status_page.failed_at,
+            read,
+        )
+        stepping = self.counted_page if updates or counted else self.status_page
         self._stepping = stepping if shown.new_step_at else None
         self._outline, self._read_at = outline, time.monotonic()
         self.signs.show((updates.step if updates else shown.step, self._stage))
-        self.signs.count(board.progress, board.thread)
+        self.signs.count(status_page.progress, status_page.thread)
         self.window = self.window.moved(shown.times)
-        failed_now = board.failed_at is not None and report.failed_at is None
+        failed_now = status_page.failed_at is not None and report.failed_at is None
         files = NodeFiles(self.shm)
         self.report = replace(
             shown,
@@ -126,12 +134,12 @@ class WatchedRank:
             first_update=_read_optional(files.first_update(report.rank), FirstUpdate) if updates else None,
             updates=updates if report.rank == 0 else None,
             recent_times=self.window.recent,
-            error=read_error(files.error(report.rank)) if board.failed_at else report.error,
+            error=read_error(files.error(report.rank)) if status_page.failed_at else report.error,
             disk_full=describe_full_disks(self.folders) if failed_now else report.disk_full,
             os_state=read_process_state(report.pid) if report.pid and report.ended_at is None else None,
         )
-        if board.failed_at is not None:  # after a GPU error, the process may never exit
-            self.report = replace(self.report, last_words=self.last_words.find_failure_lines(board.failed_at, self.report.step_at))
+        if status_page.failed_at is not None:  # after a GPU error, the process may never exit
+            self.report = replace(self.report, last_words=self.last_words.find_failure_lines(status_page.failed_at, self.report.step_at))
 
     def link_status_page(self) -> None:
         """Give a removed status page its name back, for code that opens it later. The processes that have mapped it would miss a copy.

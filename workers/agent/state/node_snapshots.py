@@ -34,9 +34,9 @@ class NodeSnapshots:
         self._relay: PieceRelay | None = None  # of a generation that resizes
         self.inheritance = inheritance
         self.redundancy = redundancy
-        self.reset_for_lineup()
+        self.reset_for_new_ranks()
 
-    def reset_for_lineup(self) -> None:
+    def reset_for_new_ranks(self) -> None:
         """Replace all that depends on the lineup. The node needs a survey to count as stopped."""
         context = self._context
         spec = context.spec
@@ -102,7 +102,7 @@ class NodeSnapshots:
         self.survey.clear()
         self.fetch.release_ranks()
 
-    def drop_other_lineups(self) -> None:
+    def drop_reassigned_state(self) -> None:
         """Free the copies and the parity of earlier lineups. It blocks, so call it in a thread."""
         context = self._context
         drop_reassigned_copies(context.shm, context.training_ranks, context.spec.world_size)

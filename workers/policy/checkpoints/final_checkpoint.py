@@ -45,10 +45,10 @@ def _wants_base(group: Group, seen: GroupObservation, now: float) -> bool:
         or group.checkpointing.base_generation == group.generation.number
     ):
         return False
-    is_urgent = group.roster.vacate is not None and group.roster.vacate.urgent
+    is_urgent = group.membership.vacate is not None and group.membership.vacate.urgent
     if is_urgent or list_lost_agents(seen, now) or now - group.since > FINAL_SAVE_S:
         return False
-    return group.end.will_resume if group.end else group.roster.should_vacate
+    return group.end.will_resume if group.end else group.membership.should_vacate
 
 
 def _save_base(group: Group, seen: GroupObservation) -> tuple[CoordinatorAction, ...] | None:
@@ -90,8 +90,8 @@ def _is_overdue(group: Group, seen: GroupObservation, now: float) -> bool:
 
 def _find_absent_nodes(group: Group, seen: GroupObservation, now: float) -> dict[int, str]:
     """Return the nodes for which we no longer wait, with the reason."""
-    if group.depends_on_holder and group.roster.is_untried:
-        return dict.fromkeys(group.spec.lineup, GONE)
+    if group.depends_on_holder and group.membership.is_untried:
+        return dict.fromkeys(group.spec.active_indexes, GONE)
     has_waited = group.result.reason in AFTER_WAITING
     is_late = has_waited or now - group.since > AGENT_RETURN_S
     stuck = {a.index: STUCK for a in seen.agents if is_late and a.status and (a.status.stuck or (has_waited and not a.status.stopped))}
@@ -116,8 +116,8 @@ def _prepare(group: Group, seen: GroupObservation) -> tuple[CoordinatorAction, .
         return (StopRanks(group.generation.number),)
     if has_running_task(seen) or any(a.status is None or a.missing_since is not None for a in list_checkpoint_writers(group, seen)):
         return ()
-    if any(a.status and a.status.lineup not in (None, group.spec.lineup_hash) for a in list_state_holders(group, seen)):
-        return (ChangeActiveNodes(group.spec.lineup),)
+    if any(a.status and a.status.lineup not in (None, group.spec.active_nodes_hash) for a in list_state_holders(group, seen)):
+        return (ChangeActiveNodes(group.spec.active_indexes),)
     return drop_stale_snapshots(group, seen) or None
 
 
@@ -147,7 +147,7 @@ def _conclude(group: Group, newest: RestoreOrder | None, absent: dict[int, str])
     if newest is None and (group.progress.best_step or 0) > (group.checkpoint_step or 0):
         if absent:
             return absent[min(absent)]
-        if group.roster.is_untried:
+        if group.membership.is_untried:
             return "the job was changing its nodes, and the new ones did not have the state yet"
     check = None if absent else plan_read_back(group)  # it would wait for the absent nodes
     return _shortfall(group, absent) if check is None else (check,)

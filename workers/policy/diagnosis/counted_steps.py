@@ -37,10 +37,10 @@ def follow_reporting(group: Group, ranks: Sequence[RankReport]) -> Group:
 
 def _begin_reporting(group: Group) -> Group:
     """Record that the script has called keepstep.start(). Its steps count from 1, whatever its optimizers did before."""
-    books = group.books
-    if books.best_step and group.progress.best_step is None:
-        books = replace(books, generation=min(books.generation, group.generation.number - 1), step=0, best_step=0)
-    return replace(group, books=books).with_progress(reports_steps=True, counted_step=None)
+    account = group.time_account
+    if account.best_step and group.progress.best_step is None:
+        account = replace(account, generation=min(account.generation, group.generation.number - 1), step=0, best_step=0)
+    return replace(group, time_account=account).with_progress(reports_steps=True, counted_step=None)
 
 
 def loaded_step(ranks: Sequence[RankReport]) -> int | None:

@@ -57,9 +57,9 @@ def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: f
     role = f", in role {blamed.role}" if blamed and blamed.role else ""
     where = f"{role}, on node {blamed.place.label}" if blamed else ""
     steps = [r.step for r in group.ranks if r.step and r.generation == group.generation.number]
-    knows_step = group.progress.reports_steps or (group.progress.counted_step and steps)  # the saved books may be a minute old
-    if not steps and group.books.generation == group.generation.number:  # the coordinator was lost with all agents
-        steps = [group.books.step]
+    knows_step = group.progress.reports_steps or (group.progress.counted_step and steps)  # the saved account may be a minute old
+    if not steps and group.time_account.generation == group.generation.number:  # the coordinator was lost with all agents
+        steps = [group.time_account.step]
     restored = group.restore.reached_step if group.restore is not None else 0
     return Incident(
         job_id=group.spec.job_id,
@@ -157,7 +157,7 @@ def remember_last_step(group: Group, last: LastStep | None) -> Group:
         return group
     if last.attempt < group.spec.attempt and group.first_restore is not None:
         return replace(group, first_restore=replace(group.first_restore, last=last))
-    return _update(group, correct_outage(_list_open_incidents(group), last, group.books.opened_at))
+    return _update(group, correct_outage(_list_open_incidents(group), last, group.time_account.opened_at))
 
 
 def describe_doubt(reasons: Iterable[str]) -> str:
@@ -249,8 +249,10 @@ def mark_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gr
             message += f"; a flipped bit after step {step} may go unnoticed, because the replicas were not compared in full"
         group = group.with_event(now, EventReason.RECOVERED, message, incident.blamed_rank)
     full = len(group.spec.nodes) == group.spec.resources.nodes  # then all sizes get another chance
-    elastic = group.roster.elastic or all(r.elastic for r in ranks)
-    group = group.with_membership(elastic=elastic, last_trained_size=None, failed_sizes=frozenset() if full else group.roster.failed_sizes)
+    elastic = group.membership.elastic or all(r.elastic for r in ranks)
+    group = group.with_membership(
+        elastic=elastic, last_trained_size=None, failed_sizes=frozenset() if full else group.membership.failed_sizes
+    )
     return group.with_generation(training=True)
 
 

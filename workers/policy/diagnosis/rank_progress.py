@@ -47,7 +47,7 @@ def training_since(group: Group, ranks: tuple[RankReport, ...], now: float) -> f
     if any(r.protection == LATER_LOOP and r.restored is None for r in ranks):  # the restored state belongs to a stage after that loop
         return None
     launched = max(r.started_at or now for r in ranks)
-    is_draining = any(node.index in group.roster.draining for node in group.spec.nodes)
+    is_draining = any(node.index in group.membership.draining for node in group.spec.nodes)
     if (later := group.protection.later_stage) and later.step is not None and not is_draining:
         return max(r.phase_at or launched for r in ranks) + group.spec.timeouts.start_s  # its first update shows what was lost
     if group.progress.counted_step is not None and not is_draining:

@@ -130,7 +130,7 @@ def is_uncompared(group: Group, seen: GroupObservation, step: int) -> bool:
     """Return whether a checkpoint stores replicas once, although not all ranks have digested them."""
     by_step = _collect_digests(group, seen)
     statuses = [agent.status for agent in list_state_holders(group, seen) if agent.status]
-    is_unknown = group.roster.needs_copy and group.spec.world_size > 1 and not any(status.sketches for status in statuses)
+    is_unknown = group.membership.needs_copy and group.spec.world_size > 1 and not any(status.sketches for status in statuses)
     has_replicas = is_unknown or any(status.replicas or status.replica_samples for status in statuses)  # a holder has only the samples
     return (
         has_replicas

@@ -26,55 +26,59 @@ ActiveNodes = tuple[NodePlace, ...]
 
 def update_membership(group: Group, seen: GroupObservation, now: float) -> Group:
     """Accept granted nodes as spares, record which nodes must go, and retire spares that are unfit or not needed."""
-    roster = group.roster
+    membership = group.membership
     if seen.grant is not None:
         for place in group.spec.nodes:
-            if place.index in seen.grant.draining and place.index not in roster.draining:
+            if place.index in seen.grant.draining and place.index not in membership.draining:
                 text = f"node {place.label} is being drained, so the job will leave it. `keepstep node get {place.label}` says why"
                 text = text if seen.grant.vacate is None else f"the job will leave node {place.label}, because {seen.grant.vacate.why}"
                 group = group.with_event(now, EventReason.NODES_CHANGING, text)
-        if seen.grant.vacate != roster.vacate:
-            roster = replace(roster, vacate=seen.grant.vacate, refusal="")
-        new = tuple(SpareNode(place, now) for place in seen.grant.nodes if place.index >= roster.next_index)
-        next_index = max([roster.next_index, *(spare.place.index + 1 for spare in new)])
-        roster = replace(roster, spares=roster.spares + new, next_index=next_index, draining=seen.grant.draining, sick=seen.grant.sick)
-        roster = replace(roster, unwanted=seen.grant.unwanted)
+        if seen.grant.vacate != membership.vacate:
+            membership = replace(membership, vacate=seen.grant.vacate, refusal="")
+        new = tuple(SpareNode(place, now) for place in seen.grant.nodes if place.index >= membership.next_index)
+        next_index = max([membership.next_index, *(spare.place.index + 1 for spare in new)])
+        membership = replace(
+            membership, spares=membership.spares + new, next_index=next_index, draining=seen.grant.draining, sick=seen.grant.sick
+        )
+        membership = replace(membership, unwanted=seen.grant.unwanted)
     lost = frozenset(find_lost_nodes(group, seen, now))
-    short = any(place.index in lost or place.index in roster.draining for place in group.spec.nodes)
-    roster = replace(
-        roster,
+    short = any(place.index in lost or place.index in membership.draining for place in group.spec.nodes)
+    membership = replace(
+        membership,
         lost=lost,
-        short_since=(roster.short_since or now) if short else None,
-        retired=tuple(place for place in roster.retired if place.index not in seen.released),
-        shunned=_still_shunned(roster, now),
+        short_since=(membership.short_since or now) if short else None,
+        retired=tuple(place for place in membership.retired if place.index not in seen.released),
+        shunned=_still_shunned(membership, now),
     )
-    group = group if roster == group.roster else replace(group, roster=roster)
+    group = group if membership == group.membership else replace(group, membership=membership)
     agents = {agent.index: agent for agent in seen.others}
     recalled = seen.grant.recalled & _find_idle_spares(group) if seen.grant else frozenset()
-    return _retire_spares(_retire_gone(group, agents, now), agents, recalled, now) if roster.spares or roster.leaving else group
+    return _retire_spares(_retire_gone(group, agents, now), agents, recalled, now) if membership.spares or membership.leaving else group
 
 
-def _still_shunned(roster: GroupMembership, now: float) -> dict[str, float]:
-    asks_since = max([roster.short_since or now, *(until - SHUN_S for until in roster.shunned.values())])
-    if roster.lost and not roster.spares and now - asks_since > SHORT_SHUN_S:
+def _still_shunned(membership: GroupMembership, now: float) -> dict[str, float]:
+    asks_since = max([membership.short_since or now, *(until - SHUN_S for until in membership.shunned.values())])
+    if membership.lost and not membership.spares and now - asks_since > SHORT_SHUN_S:
         return {}
-    return {node: until for node, until in roster.shunned.items() if until > now}
+    return {node: until for node, until in membership.shunned.items() if until > now}
 
 
 def _retire_gone(group: Group, agents: Mapping[int, AgentObservation], now: float) -> Group:
     """Give up on leaving nodes that can no longer hand over their state."""
-    roster = group.roster
-    gone = tuple(place for place in roster.leaving if _why_gone(agents[place.index], now))
+    membership = group.membership
+    gone = tuple(place for place in membership.leaving if _why_gone(agents[place.index], now))
     if _can_await_holder(group):
         gone = tuple(place for place in gone if agents[place.index].node_lost)
-    return group.with_membership(leaving=tuple(place for place in roster.leaving if place not in gone), retired=roster.retired + gone)
+    return group.with_membership(
+        leaving=tuple(place for place in membership.leaving if place not in gone), retired=membership.retired + gone
+    )
 
 
 def _can_await_holder(group: Group) -> bool:
     """Return whether a silent holder delays nothing, because the job has no node to train on."""
-    roster = group.roster
-    is_ending = group.end is not None or group.result.outcome is not None or roster.should_vacate
-    has_no_node = bool(roster.lost) and all(spare.warming_since is not None for spare in roster.spares)
+    membership = group.membership
+    is_ending = group.end is not None or group.result.outcome is not None or membership.should_vacate
+    has_no_node = bool(membership.lost) and all(spare.warming_since is not None for spare in membership.spares)
     return (
         group.depends_on_holder and has_no_node and group.stage in (CoordinatorState.REPLACING, CoordinatorState.SAVING) and not is_ending
     )
@@ -82,7 +86,7 @@ def _can_await_holder(group: Group) -> bool:
 
 def _retire_spares(group: Group, agents: Mapping[int, AgentObservation], recalled: frozenset[int], now: float) -> Group:
     ready = {index for index, agent in agents.items() if _is_ready(agent)}
-    spares = tuple(SpareNode(s.place, None if s.place.index in ready else s.warming_since or now) for s in group.roster.spares)
+    spares = tuple(SpareNode(s.place, None if s.place.index in ready else s.warming_since or now) for s in group.membership.spares)
     group = group.with_membership(spares=spares)
     for spare in reversed(spares):
         place = spare.place
@@ -94,11 +98,11 @@ def _retire_spares(group: Group, agents: Mapping[int, AgentObservation], recalle
             group = group.with_event(now, EventReason.NODES_CHANGING, f"spare node {place.label} was cordoned, or another job needs it")
         if (
             problem is not None
-            or place.index in group.roster.draining | recalled
+            or place.index in group.membership.draining | recalled
             or _count_missing_nodes(group) + _wanted_spares(group) < 0
         ):
-            spares = tuple(other for other in group.roster.spares if other is not spare)
-            group = group.with_membership(spares=spares, retired=(*group.roster.retired, place))
+            spares = tuple(other for other in group.membership.spares if other is not spare)
+            group = group.with_membership(spares=spares, retired=(*group.membership.retired, place))
     return group
 
 
@@ -106,7 +110,7 @@ def _problem(group: Group, spare: SpareNode, agent: AgentObservation, now: float
     """Return why a spare is of no use, or None."""
     start_s = group.spec.timeouts.start_s
     if agent.status is not None and agent.status.problem:
-        return None if agent.status.input_changed and group.roster.lost else agent.status.problem  # the former ends the job
+        return None if agent.status.input_changed and group.membership.lost else agent.status.problem  # the former ends the job
     if spare.warming_since is not None and now - spare.warming_since > group.spec.ready_s:
         return f"it was not ready within timeouts.start_s = {start_s:g} s" + " and timeouts.prepare_s" * group.spec.prepares
     starting = agent.status is None and not agent.node_lost
@@ -125,57 +129,57 @@ def _is_ready(agent: AgentObservation) -> bool:
 
 
 def shun_node(group: Group, place: NodePlace, now: float) -> Group:
-    return group.with_membership(shunned=group.roster.shunned | {place.node_id: now + SHUN_S})
+    return group.with_membership(shunned=group.membership.shunned | {place.node_id: now + SHUN_S})
 
 
 def build_node_report(group: Group) -> NodeReport:
     """Return which nodes the group holds and how many more it wants."""
-    roster, lacking = group.roster, _count_missing_nodes(group)
-    ending = group.end is not None or group.result.outcome is not None or roster.should_vacate
+    membership, lacking = group.membership, _count_missing_nodes(group)
+    ending = group.end is not None or group.result.outcome is not None or membership.should_vacate
     return NodeReport(
-        held=frozenset(place.index for place in (*group.members, *roster.retired)) - roster.copy.indexes,
-        next_index=roster.next_index,
-        draining=roster.draining,
-        sick=roster.sick,
+        held=frozenset(place.index for place in (*group.members, *membership.retired)) - membership.copy.indexes,
+        next_index=membership.next_index,
+        draining=membership.draining,
+        sick=membership.sick,
         idle=_find_idle_spares(group),
         missing=0 if ending else max(0, lacking),
         wanted=0 if ending else max(0, lacking + _wanted_spares(group)),
-        shunned=frozenset(roster.shunned),
-        gone=roster.lost | ({place.index for place in roster.retired} - roster.copy.indexes),
-        vacate=roster.vacate,
-        refusal=roster.refusal,
-        unwanted=roster.unwanted,
+        shunned=frozenset(membership.shunned),
+        gone=membership.lost | ({place.index for place in membership.retired} - membership.copy.indexes),
+        vacate=membership.vacate,
+        refusal=membership.refusal,
+        unwanted=membership.unwanted,
         lineup=frozenset(place.index for place in group.spec.nodes),
-        copy_holder=roster.copy.granted,
-        copy_bytes=roster.copy.wanted_bytes,
-        failed_holders=frozenset(roster.copy.failed),
-        last_state_on=roster.copy.holder.node_id if roster.copy.holder and roster.needs_copy else None,
+        copy_holder=membership.copy.granted,
+        copy_bytes=membership.copy.wanted_bytes,
+        failed_holders=frozenset(membership.copy.failed),
+        last_state_on=membership.copy.holder.node_id if membership.copy.holder and membership.needs_copy else None,
     )
 
 
 def list_allowed_sizes(group: Group) -> list[int]:
     """Return the numbers of nodes with which the job can train, largest first."""
     resources = group.spec.resources
-    fewest = (resources.min_nodes or resources.nodes) if group.roster.elastic else resources.nodes
-    return [size for size in range(resources.nodes, fewest - 1, -1) if size not in group.roster.failed_sizes]
+    fewest = (resources.min_nodes or resources.nodes) if group.membership.elastic else resources.nodes
+    return [size for size in range(resources.nodes, fewest - 1, -1) if size not in group.membership.failed_sizes]
 
 
 def _count_missing_nodes(group: Group) -> int:
     """Return how many nodes a full lineup lacks, counting spares. Negative: spares are left over."""
-    roster = group.roster
-    staying = [place for place in group.spec.nodes if place.index not in roster.lost and place.index not in roster.draining]
-    return list_allowed_sizes(group)[0] - len(staying) - len(roster.spares)
+    membership = group.membership
+    staying = [place for place in group.spec.nodes if place.index not in membership.lost and place.index not in membership.draining]
+    return list_allowed_sizes(group)[0] - len(staying) - len(membership.spares)
 
 
 def _wanted_spares(group: Group) -> int:
-    roster = group.roster
-    needs_successor = roster.unwanted in group.spec.positions and roster.unwanted not in roster.lost | roster.draining
+    membership = group.membership
+    needs_successor = membership.unwanted in group.spec.positions and membership.unwanted not in membership.lost | membership.draining
     return max(group.spec.resources.spare_nodes, int(needs_successor))
 
 
 def _find_idle_spares(group: Group) -> frozenset[int]:
     """Return the newest spares, as many as are left over."""
-    return frozenset(spare.place.index for spare in group.roster.spares[::-1][: max(0, -_count_missing_nodes(group))])
+    return frozenset(spare.place.index for spare in group.membership.spares[::-1][: max(0, -_count_missing_nodes(group))])
 
 
 def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
@@ -183,21 +187,21 @@ def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
 
     A full lineup is used at once. A smaller one must wait for ``timeouts.shrink_s`` and for spares that are warming up, because each
     change restarts all ranks. Draining nodes stay as long as the job cannot do without them."""
-    roster, current, allowed = group.roster, group.spec.nodes, list_allowed_sizes(group)
-    present = [place for place in current if place.index not in roster.lost]
+    membership, current, allowed = group.membership, group.spec.nodes, list_allowed_sizes(group)
+    present = [place for place in current if place.index not in membership.lost]
     blamed = group.recovery.incident.blamed_node if group.recovery else None
-    draining = [place for place in present if place.index in roster.draining]
-    draining.sort(key=lambda place: (place.index in roster.sick, place.node_id == blamed))  # the last ones go first
-    ready = [spare.place for spare in roster.spares if spare.warming_since is None]
-    staying = [place for place in present if place.index not in roster.draining]
+    draining = [place for place in present if place.index in membership.draining]
+    draining.sort(key=lambda place: (place.index in membership.sick, place.node_id == blamed))  # the last ones go first
+    ready = [spare.place for spare in membership.spares if spare.warming_since is None]
+    staying = [place for place in present if place.index not in membership.draining]
     on_machine = Counter(place.name for place in staying if place.name)
     healthy = staying + sorted(ready, key=lambda place: on_machine[place.name])
-    healthy.sort(key=lambda place: place.index == roster.unwanted)
-    warming = len(ready) < len(roster.spares)
-    waited = roster.short_since is None or roster.vacate is not None or now - roster.short_since >= group.spec.timeouts.shrink_s
+    healthy.sort(key=lambda place: place.index == membership.unwanted)
+    warming = len(ready) < len(membership.spares)
+    waited = membership.short_since is None or membership.vacate is not None or now - membership.short_since >= group.spec.timeouts.shrink_s
     if len(healthy) < allowed[0] and (warming or not waited):
         allowed = [size for size in allowed if size == len(current)]
-        if allowed and not roster.lost:
+        if allowed and not membership.lost:
             return current
     without_draining = [size for size in allowed if size <= len(healthy)]
     with_draining = [size for size in reversed(allowed) if size <= len(healthy) + len(draining)]

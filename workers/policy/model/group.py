@@ -72,8 +72,8 @@ class Group:
     stage: CoordinatorState
     since: float
     generation: Generation  # the newest one launched
-    roster: GroupMembership
-    books: TimeAccount
+    membership: GroupMembership
+    time_account: TimeAccount
     progress: StepProgress = field(default_factory=StepProgress)
     history: FailureHistory = field(default_factory=FailureHistory)
     stored: CheckpointInventory = field(default_factory=CheckpointInventory)
@@ -115,14 +115,14 @@ class Group:
             return self.end.will_resume
         if self.stage is CoordinatorState.FINISHING or self.result.outcome is not None:
             return True
-        return not self.roster.should_vacate if self.depends_on_holder else self.roster.vacate is None
+        return not self.membership.should_vacate if self.depends_on_holder else self.membership.vacate is None
 
     @property
     def depends_on_holder(self) -> bool:
         """Whether only the copy holder has the job's state: its one node is lost, or the replacement has not fetched the copy yet."""
-        roster = self.roster
-        is_replaced = roster.last_trained_size == 1 and len(roster.leaving) == 1  # another leaving node would have the state too
-        return roster.needs_copy and len(self.spec.nodes) == 1 and (bool(roster.lost) or is_replaced)
+        membership = self.membership
+        is_replaced = membership.last_trained_size == 1 and len(membership.leaving) == 1  # another leaving node would have the state too
+        return membership.needs_copy and len(self.spec.nodes) == 1 and (bool(membership.lost) or is_replaced)
 
     def with_generation(self, **changes: Any) -> Group:
         return replace(self, generation=replace(self.generation, **changes))
@@ -143,11 +143,11 @@ class Group:
         return replace(self, result=replace(self.result, **changes))
 
     def with_membership(self, **changes: Any) -> Group:
-        return replace(self, roster=replace(self.roster, **changes))
+        return replace(self, membership=replace(self.membership, **changes))
 
     def with_copy(self, **changes: Any) -> Group:
-        is_same = all(getattr(self.roster.copy, name) == value for name, value in changes.items())
-        return self if is_same else self.with_membership(copy=replace(self.roster.copy, **changes))
+        is_same = all(getattr(self.membership.copy, name) == value for name, value in changes.items())
+        return self if is_same else self.with_membership(copy=replace(self.membership.copy, **changes))
 
     def with_replicas(self, **changes: Any) -> Group:
         return replace(self, replicas=replace(self.replicas, **changes))
@@ -173,7 +173,7 @@ class Group:
     @property
     def members(self) -> tuple[NodePlace, ...]:
         """All nodes that need an agent."""
-        return (*self.spec.nodes, *(spare.place for spare in self.roster.spares), *self.roster.leaving, *self.roster.bystanders)
+        return (*self.spec.nodes, *(spare.place for spare in self.membership.spares), *self.membership.leaving, *self.membership.bystanders)
 
     def place(self, index: int) -> NodePlace:
         position = self.spec.positions.get(index)

@@ -28,14 +28,14 @@ SHOWN: dict[CoordinatorState, tuple[GroupPhase, GroupPhase, str]] = {
 def describe_phase(group: Group) -> tuple[GroupPhase, str]:
     """Return the phase and the message that users see."""
     first = group.first and group.recovery is None
-    if group.stage is CoordinatorState.FINISHING and group.roster.lost:
+    if group.stage is CoordinatorState.FINISHING and group.membership.lost:
         return GroupPhase.RECOVERING, "saving the final state after the loss of a node; all ranks exited with code 0"
     if group.storage_wait is not None:
         phase = GroupPhase.RUNNING if group.stage is CoordinatorState.TRAINING else SHOWN[group.stage][1]
         return phase, f"waiting for storage: {group.storage_wait.problem}. The job keeps its state, and continues when the storage works"
     if group.backing_off:
         return GroupPhase.RECOVERING, _delay_text(group)
-    if group.stage == CoordinatorState.REPLACING and not group.roster.spares:
+    if group.stage == CoordinatorState.REPLACING and not group.membership.spares:
         return GroupPhase.RECOVERING, f"waiting for a free node, at most timeouts.replace_s = {group.spec.timeouts.replace_s:g} s"
     if group.stage == CoordinatorState.TRAINING:
         if group.generation.training and group.spec.outputs and group.ranks and all(r.exit_code == 0 for r in group.ranks):
@@ -66,7 +66,7 @@ def _delay_text(group: Group) -> str:
 def _training_text(group: Group) -> str:
     size, full = len(group.spec.nodes), group.spec.resources.nodes
     text = f"generation {group.generation.number} is training" + (f" on {size} of {full} nodes" if size < full else "")
-    if group.roster.vacate is not None and not group.roster.refusal:
-        return f"{text}; it is giving up nodes, because {group.roster.vacate.why}"
-    draining = ", ".join(place.label for place in group.spec.nodes if place.index in group.roster.draining)
+    if group.membership.vacate is not None and not group.membership.refusal:
+        return f"{text}; it is giving up nodes, because {group.membership.vacate.why}"
+    draining = ", ".join(place.label for place in group.spec.nodes if place.index in group.membership.draining)
     return f"{text}; it leaves {draining} when a replacement is ready" if draining else text

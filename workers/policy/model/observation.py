@@ -91,13 +91,13 @@ def list_lost_agents(seen: GroupObservation, now: float) -> list[AgentObservatio
 
 def list_state_holders(group: Group, seen: GroupObservation) -> tuple[AgentObservation, ...]:
     """Return the agents whose memory can be used: those of the lineup and of leaving nodes."""
-    leaving = {place.index for place in group.roster.leaving}
+    leaving = {place.index for place in group.membership.leaving}
     return (*seen.agents, *(a for a in seen.others if a.index in leaving))
 
 
 def list_checkpoint_writers(group: Group, seen: GroupObservation) -> tuple[AgentObservation, ...]:
     """Return the agents that can write a final checkpoint: those of the lineup, or else the copy holder."""
-    return seen.agents or tuple(a for a in list_state_holders(group, seen) if a.index in group.roster.copy.indexes)
+    return seen.agents or tuple(a for a in list_state_holders(group, seen) if a.index in group.membership.copy.indexes)
 
 
 def _is_silent(agent: AgentObservation, now: float) -> bool:

@@ -26,18 +26,18 @@ MOST_FAILED_WRITES = 6  # then the job gives up the copy; writes to storage that
 
 def must_save_copy(group: Group, now: float) -> bool:
     """Return whether the holder cannot wait for a replacement, and saving may work."""
-    roster = group.roster
-    is_hopeless = not roster.spares and now - (roster.short_since or now) > GRANT_S
-    must_give_way = roster.copy.is_urgent or (roster.copy.must_go and is_hopeless)
-    return roster.needs_copy and must_give_way and not _prefers_new_node(group, now)
+    membership = group.membership
+    is_hopeless = not membership.spares and now - (membership.short_since or now) > GRANT_S
+    must_give_way = membership.copy.is_urgent or (membership.copy.must_go and is_hopeless)
+    return membership.needs_copy and must_give_way and not _prefers_new_node(group, now)
 
 
 def save_copy(group: Group, seen: GroupObservation, now: float) -> Transition:
     """End the attempt once the holder has saved its copy. While it cannot, let a replacement fetch the copy instead."""
     if not has_running_task(seen):
-        if group.roster.lost and _prefers_new_node(group, now):
+        if group.membership.lost and _prefers_new_node(group, now):
             return group.go(CoordinatorState.REPLACING, now)
-        if not group.roster.lost and (problem := _find_transient_problem(group)):
+        if not group.membership.lost and (problem := _find_transient_problem(group)):
             return _fetch_again(group, now, problem)
         if group.checkpointing.last_problem is not None and _find_transient_problem(group):
             return _write_again(group, now)
@@ -51,7 +51,7 @@ def save_copy(group: Group, seen: GroupObservation, now: float) -> Transition:
 def _prefers_new_node(group: Group, now: float) -> bool:
     """Return whether the holder cannot save its copy, but a node can take it."""
     if group.checkpointing.last_problem is not None:
-        return bool(group.roster.spares)
+        return bool(group.membership.spares)
     return group.storage_wait is not None and choose_active_nodes(group, now) is not None
 
 
@@ -78,12 +78,12 @@ def _write_again(group: Group, now: float) -> Transition:
 
 
 def _explain_end(group: Group, now: float) -> str:
-    if not group.roster.lost:
+    if not group.membership.lost:
         return "the replacement could not get the job's copy, so a new attempt starts from storage"
     limit_s = group.spec.timeouts.replace_s
     when = "yet"
-    if group.roster.copy.must_go:
+    if group.membership.copy.must_go:
         when = "before the copy of its state had to give way"
-    elif now - (group.roster.short_since or now) > limit_s:
+    elif now - (group.membership.short_since or now) > limit_s:
         when = f"within timeouts.replace_s = {limit_s:g} s"
     return f"the job has lost node {group.spec.nodes[0].label}, and no replacement was ready {when}, so it waits for a node"

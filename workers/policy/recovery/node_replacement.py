@@ -55,12 +55,12 @@ BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
 
 def handle_lost_nodes(group: Group, seen: GroupObservation, now: float) -> Transition:
     """Handle lost nodes between two generations: replace them, or end the attempt if it has nothing worth keeping."""
-    index = min(group.roster.lost)
+    index = min(group.membership.lost)
     verdict, evidence = lost_node_verdict(group, seen, index, now), find_lost_nodes(group, seen, now)[index].evidence
     if group.recovery is not None and _follows_from_loss(group, verdict):
         facts = {"cause": verdict.cause.value, "kind": verdict.kind, "evidence": evidence, "hint": "", "action": FollowUp.REPLACE}
         group = amend_incident(group, **facts, at=min(verdict.at, group.recovery.incident.at), blamed_node=verdict.node, blamed_rank=None)
-    if group.first or len(group.roster.lost) == len(group.members) or _has_lost_all_snapshots(group):
+    if group.first or len(group.membership.lost) == len(group.members) or _has_lost_all_snapshots(group):
         return lose_with_incident(group, now, verdict, verdict.node, Reason.NODE_LOST, f"{evidence}, so the job needs other nodes")
     if group.recovery is None:
         return handle_failure(group, now, verdict)
@@ -75,7 +75,7 @@ def _stop_waiting(group: Group, now: float, why: str) -> Transition:
 
 def _has_lost_all_snapshots(group: Group) -> bool:
     """Several nodes rarely die together, so they will probably return. A new attempt then finds their snapshots, and spares have none."""
-    return group.may_hold_state and not group.roster.leaving and len(group.roster.lost) == len(group.spec.nodes) > 1
+    return group.may_hold_state and not group.membership.leaving and len(group.membership.lost) == len(group.spec.nodes) > 1
 
 
 def _follows_from_loss(group: Group, verdict: FailureVerdict) -> bool:
@@ -95,14 +95,14 @@ def _failed_on_sick_node(group: Group, now: float) -> bool:
     """Return whether a sick node caused the failure. Restarting there would only use up the budget."""
     if group.recovery is None or now - group.recovery.decided_at > group.spec.timeouts.replace_s:
         return False
-    return any(p.index in group.roster.sick and p.node_id == group.recovery.incident.blamed_node for p in group.spec.nodes)
+    return any(p.index in group.membership.sick and p.node_id == group.recovery.incident.blamed_node for p in group.spec.nodes)
 
 
 def replace_nodes(group: Group, seen: GroupObservation, now: float) -> Transition:
     """Wait until no rank runs and enough nodes are ready, then change the lineup."""
     lost = find_lost_nodes(group, seen, now)
     if not lost and not needs_node_change(group, now):  # the node is back
-        if group.recovery is not None and not group.roster.is_untried:
+        if group.recovery is not None and not group.membership.is_untried:
             group = amend_incident(group, action=FollowUp.RESTART)
         return group.go(CoordinatorState.STOPPING, now)
     running = [a for a in seen.agents if not (lost[a.index].ranks_ended if a.index in lost else _has_stopped(group, a.status))]
@@ -126,7 +126,7 @@ def replace_nodes(group: Group, seen: GroupObservation, now: float) -> Transitio
             group = shun_node(group, place, now) if place.index in lost and lost[place.index].shunned else group
         # Not handled at once: the observation still shows the old lineup.
         return GroupDecision(_activate_nodes(group, lineup, now).go(CoordinatorState.STOPPING, now), (), "LineupChanged", now)
-    enough_coming = len(group.spec.nodes) - len(lost) + len(group.roster.spares) >= list_allowed_sizes(group)[-1]
+    enough_coming = len(group.spec.nodes) - len(lost) + len(group.membership.spares) >= list_allowed_sizes(group)[-1]
     if lineup is None and waited_s > limit_s and not enough_coming:
         text = f"no replacement was free within timeouts.replace_s = {limit_s:g} s, so the job frees its other nodes"
         return _stop_waiting(group, now, text)
@@ -135,10 +135,10 @@ def replace_nodes(group: Group, seen: GroupObservation, now: float) -> Transitio
 
 def _needs_lost_nodes(group: Group, seen: GroupObservation) -> bool:
     """Return whether the network may have cut off several nodes, without which the job would go back to a checkpoint."""
-    roster = group.roster
-    if len(roster.lost) < 2 or roster.lost <= roster.draining or roster.is_untried or not group.may_hold_state:
+    membership = group.membership
+    if len(membership.lost) < 2 or membership.lost <= membership.draining or membership.is_untried or not group.may_hold_state:
         return False
-    others = tuple(agent for agent in seen.agents if agent.index not in roster.lost)
+    others = tuple(agent for agent in seen.agents if agent.index not in membership.lost)
     statuses = [agent.status for agent in others if agent.status]
     newest = max((held.step for status in statuses for held in status.holdings), default=0)
     unsaved = newest - (group.checkpoint_step or group.spec.committed_step)
@@ -148,7 +148,7 @@ def _needs_lost_nodes(group: Group, seen: GroupObservation) -> bool:
 
 def _await_lost_nodes(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
     """Wait for nodes that are still in the cluster. The others return with a new id, and only a new attempt finds their snapshots."""
-    lost = [agent for agent in seen.agents if agent.index in group.roster.lost]
+    lost = [agent for agent in seen.agents if agent.index in group.membership.lost]
     if not all(agent.node_lost for agent in lost) and now - group.since < min(CUT_OFF_S, group.spec.timeouts.replace_s):
         return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
     text = f"the newest state is incomplete without these nodes, so a new attempt waits for them: {format_node_names(group, lost)}"
@@ -160,7 +160,7 @@ def _has_stopped(group: Group, status: AgentStatus | None) -> bool:
 
 
 def _activate_nodes(group: Group, lineup: ActiveNodes, now: float) -> Group:
-    roster, before = group.roster, group.spec.nodes
+    membership, before = group.membership, group.spec.nodes
     staying = set(before) & set(lineup)
     out, new = [place for place in before if place not in staying], [place for place in lineup if place not in staying]
     changes = "; ".join(f"{what}: {_names(places)}" for what, places in (("out", out), ("in", new)) if places)
@@ -172,15 +172,15 @@ def _activate_nodes(group: Group, lineup: ActiveNodes, now: float) -> Group:
         incident = group.recovery.incident
         faults = [fault for fault in _faults(group, out) if fault not in incident.message]  # the monitor may be slower than a rank's crash
         group = amend_incident(group, action=action, action_reason=text, hint="; ".join(filter(None, (incident.hint, *faults))))
-    if roster.lost and group.may_hold_state and "://" in group.spec.storage_url.removeprefix("file://"):
+    if membership.lost and group.may_hold_state and "://" in group.spec.storage_url.removeprefix("file://"):
         group = group.with_event(now, EventReason.WORK_SKIPPED, FILES_LOST)
-    with_state = [] if group.depends_on_holder else [place for place in out if place.index not in roster.lost]
+    with_state = [] if group.depends_on_holder else [place for place in out if place.index not in membership.lost]
     group = group.with_membership(
-        spares=tuple(spare for spare in roster.spares if spare.place not in new),
-        leaving=(*roster.leaving, *with_state),
-        retired=(*roster.retired, *(place for place in out if place not in with_state)),
+        spares=tuple(spare for spare in membership.spares if spare.place not in new),
+        leaving=(*membership.leaving, *with_state),
+        retired=(*membership.retired, *(place for place in out if place not in with_state)),
         lost=frozenset(),
-        last_trained_size=roster.last_trained_size or len(before),
+        last_trained_size=membership.last_trained_size or len(before),
     )
     checkpointing = group.checkpointing.without_last_tries()  # of a copy holder that could not save
     group = replace(group, spec=replace(group.spec, nodes=lineup), unfetched=(), checkpointing=checkpointing)
@@ -188,13 +188,13 @@ def _activate_nodes(group: Group, lineup: ActiveNodes, now: float) -> Group:
 
 
 def _faults(group: Group, places: list[NodePlace]) -> list[str]:
-    sick = group.roster.sick
+    sick = group.membership.sick
     return [f"node {place.label} has a fault: {sick[place.index].rstrip('.')}" for place in places if place.index in sick]
 
 
 def _find_drill(group: Group, places: list[NodePlace]) -> str | None:
     """Return the name of the drill if the faults of all these nodes are only played back."""
-    is_recorded = all(group.roster.sick.get(place.index, "").endswith(RECORDED_MARK) for place in places)
+    is_recorded = all(group.membership.sick.get(place.index, "").endswith(RECORDED_MARK) for place in places)
     return "recorded_device" if is_recorded else None
 
 
@@ -212,8 +212,8 @@ def handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> Gr
         )
     elif has_started_small(group) and verdict.kind in BY_THE_SCRIPT:
         return end_undersized_group(group, now, f"its script failed: {verdict.evidence}")
-    elif group.roster.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
-        group = group.with_membership(failed_sizes=group.roster.failed_sizes | {size})
+    elif group.membership.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
+        group = group.with_membership(failed_sizes=group.membership.failed_sizes | {size})
         evidence = f"the script cannot continue with a world size of {group.spec.world_size}: {verdict.evidence}"
         verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=FailureCause.CANNOT_RESIZE, rank=None, evidence=evidence)
     if verdict.cause == FailureCause.HARDWARE and (blamed := group.report_of(verdict.rank)) and _stays_broken(group, blamed.place, now):
@@ -225,7 +225,7 @@ def handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> Gr
 def _stays_broken(group: Group, place: NodePlace, now: float) -> bool:
     """Return whether restarts have not helped, and no drain has come. A monitor misses some faults, and a check moves no job."""
     newest = [(i.cause, i.blamed_node) for i in group.history.incidents[-1:]]
-    if place.index in group.roster.draining or newest != [(FailureCause.HARDWARE, place.node_id)]:
+    if place.index in group.membership.draining or newest != [(FailureCause.HARDWARE, place.node_id)]:
         return False
     step = group.progress.best_step if group.progress.reports_steps else group.progress.counted_step or None
     before = list(
@@ -237,7 +237,7 @@ def _stays_broken(group: Group, place: NodePlace, now: float) -> bool:
 def _seems_sick(group: Group, place: NodePlace) -> bool:
     """Ranks restart on a broken GPU before the node's monitor reports it, and then fail with all kinds of errors."""
     incident = group.recovery.incident if group.recovery else None
-    return place.index in group.roster.sick or (
+    return place.index in group.membership.sick or (
         incident is not None and (incident.cause, incident.blamed_node) == (FailureCause.HARDWARE, place.node_id)
     )
 
@@ -250,14 +250,14 @@ def begin_move(
 ) -> tuple[Group, tuple[CoordinatorAction, ...]]:
     """Ask training ranks to pause for a better lineup, or to vacate. Ranks without snapshots get SIGTERM, so that they can save."""
     if group.generation.move is None:
-        group = refuse_early(group, seen, now) if group.roster.should_vacate else group
-        lineup = () if group.roster.should_vacate else _find_better_nodes(group, seen, now)
+        group = refuse_early(group, seen, now) if group.membership.should_vacate else group
+        lineup = () if group.membership.should_vacate else _find_better_nodes(group, seen, now)
         if lineup is None or has_running_task(seen) or any(r.ended_at for r in ranks):
             return group, ()
         step = choose_future_step(ranks) if _can_pause(ranks) else None
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
-        why = "a node is being drained" if group.roster.short_since is not None else "more nodes are ready"
-        why = why if group.roster.vacate is None or group.roster.refusal else group.roster.vacate.why
+        why = "a node is being drained" if group.membership.short_since is not None else "more nodes are ready"
+        why = why if group.membership.vacate is None or group.membership.refusal else group.membership.vacate.why
         move = PlannedMove(now, step, save=0 < len(lineup) < len(group.spec.nodes))
         group = group.with_generation(move=move).with_event(now, EventReason.NODES_CHANGING, f"{why}, so {how}")
     generation = group.generation
@@ -274,10 +274,10 @@ def _can_pause(ranks: Iterable[RankReport]) -> bool:
 
 def _find_better_nodes(group: Group, seen: GroupObservation, now: float) -> ActiveNodes | None:
     """Return a lineup that is worth a restart. Growing is not, if ranks may lack the memory for a snapshot."""
-    if group.roster.short_since is None and (not group.roster.spares or lacks_snapshot_memory(seen)):
+    if group.membership.short_since is None and (not group.membership.spares or lacks_snapshot_memory(seen)):
         return None
     lineup = choose_active_nodes(group, now)
-    is_trial = group.roster.short_since is None and len(lineup or ()) == len(group.spec.nodes)
+    is_trial = group.membership.short_since is None and len(lineup or ()) == len(group.spec.nodes)
     if is_trial and (group.log.doubts or not _can_pause(group.ranks)):  # it would lose work, so it waits for the next failure
         return None
     return None if lineup == group.spec.nodes else lineup
@@ -297,7 +297,7 @@ def finish_move(group: Group, seen: GroupObservation, ranks: tuple[RankReport, .
         and (has_running_task(seen) or find_common_pin([a.status for a in seen.agents if a.status], len(ranks))[0])
     ):
         return GroupDecision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
-    if group.roster.should_vacate or is_at_rung(group):
+    if group.membership.should_vacate or is_at_rung(group):
         return group.stop_training(CoordinatorState.SAVING, now)
     group = _blame_sick_nodes(group, move.at if move is not None and move.step is None else now, now)
     return group.stop_training(CoordinatorState.STOPPING, now)
@@ -306,7 +306,7 @@ def finish_move(group: Group, seen: GroupObservation, ranks: tuple[RankReport, .
 def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:
     """Open an incident if the move leaves a sick node. It costs no restart budget, because no rank has failed."""
     lineup = choose_active_nodes(group, now) or ()
-    sick = [place for place in group.spec.nodes if place.index in group.roster.sick and place not in lineup]
+    sick = [place for place in group.spec.nodes if place.index in group.membership.sick and place not in lineup]
     if not sick:
         return group
     verdict = FailureVerdict(

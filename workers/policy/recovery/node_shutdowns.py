@@ -25,14 +25,14 @@ def follow_shutdowns(group: Group, seen: GroupObservation, now: float) -> tuple[
     """Return the group, and the observation with a grant that also leaves the nodes that shut down."""
     if not seen.shutdowns:
         return group, seen
-    roster = group.roster
-    last = Grant(draining=roster.draining, sick=roster.sick, vacate=roster.vacate, unwanted=roster.unwanted)
-    grant = seen.grant or replace(last, copy_holder=roster.copy.granted)
-    stopping = {place.index for place in group.members if place.node_id in seen.shutdowns} - roster.copy.indexes
+    membership = group.membership
+    last = Grant(draining=membership.draining, sick=membership.sick, vacate=membership.vacate, unwanted=membership.unwanted)
+    grant = seen.grant or replace(last, copy_holder=membership.copy.granted)
+    stopping = {place.index for place in group.members if place.node_id in seen.shutdowns} - membership.copy.indexes
     grant = replace(grant, draining=grant.draining | stopping)
     if _find_pressing(group, seen):
         grant = replace(grant, vacate=_choose_vacate(group, seen, grant, now))
-        if roster.refusal and group.stage is CoordinatorState.TRAINING and not roster.lost and now - group.since > RETRY_S:
+        if membership.refusal and group.stage is CoordinatorState.TRAINING and not membership.lost and now - group.since > RETRY_S:
             group = group.with_membership(refusal="")
     return group, replace(seen, grant=grant)
 
@@ -44,7 +44,7 @@ def _find_pressing(group: Group, seen: GroupObservation) -> list[NodeShutdown]:
 
 
 def _choose_vacate(group: Group, seen: GroupObservation, grant: Grant, now: float) -> Vacate | None:
-    pressing, known = _find_pressing(group, seen), group.roster.vacate
+    pressing, known = _find_pressing(group, seen), group.membership.vacate
     if _awaits_inherited_state(group, seen):
         return grant.vacate
     if known is not None and known.whole and known.urgent:
@@ -58,13 +58,15 @@ def _choose_vacate(group: Group, seen: GroupObservation, grant: Grant, now: floa
         return Vacate(why, whole=True, urgent=True)
     if all(now - shutdown.since < GRANT_S for shutdown in pressing):
         return grant.vacate
-    usable = {*group.spec.lineup, *(spare.place.index for spare in group.roster.spares)} - grant.draining - group.roster.lost
+    usable = (
+        {*group.spec.active_indexes, *(spare.place.index for spare in group.membership.spares)} - grant.draining - group.membership.lost
+    )
     return Vacate(why, whole=len(usable) < list_allowed_sizes(group)[-1], urgent=True)
 
 
 def _awaits_inherited_state(group: Group, seen: GroupObservation) -> bool:
     """Return whether the nodes may keep snapshots of a lost attempt. The group can save these only after it has launched from them."""
-    if group.spec.inherits is None or group.generation.number >= group.spec.first_generation or group.roster.lost:
+    if group.spec.inherits is None or group.generation.number >= group.spec.first_generation or group.membership.lost:
         return False
     return has_inherited(group, seen) or any(agent.status is None for agent in seen.agents)
 
@@ -82,20 +84,20 @@ def _move_by(group: Group, shutdown: NodeShutdown) -> float:
 def must_save_now(group: Group, seen: GroupObservation, now: float) -> bool:
     """Return whether to stop the ranks without waiting for a pause: they have not begun to train, or their step takes too long."""
     pressing = _find_pressing(group, seen)
-    if not pressing or not group.roster.should_vacate or group.stage is not CoordinatorState.TRAINING or is_awaiting_state(group, seen):
+    if not pressing or not group.membership.should_vacate or group.stage is not CoordinatorState.TRAINING or is_awaiting_state(group, seen):
         return False
     ranks = list_rank_reports(group, seen)
     if any(rank.ended_at is not None for rank in ranks):
         return False
     if not any(rank.restored_at for rank in ranks):
-        return not (group.generation.training or group.roster.is_untried or has_own_progress(group, seen))
+        return not (group.generation.training or group.membership.is_untried or has_own_progress(group, seen))
     has_snapshots = all(rank.restored_at and not rank.has_stepped_down for rank in ranks)
     return has_snapshots and any(now >= (shutdown.since + shutdown.deadline) / 2 for shutdown in pressing)
 
 
 def has_own_progress(group: Group, seen: GroupObservation) -> bool:
     """Return whether a shutdown ends ranks whose steps only the script can save. They need SIGTERM even if those steps are repeated."""
-    if not (_find_pressing(group, seen) and group.roster.should_vacate) or group.roster.is_untried:
+    if not (_find_pressing(group, seen) and group.membership.should_vacate) or group.membership.is_untried:
         return False
     return any(rank.step_at and (rank.has_stepped_down or not rank.restored_at) for rank in list_rank_reports(group, seen))
 
@@ -111,5 +113,5 @@ def have_all_ranks_ended(group: Group, seen: GroupObservation) -> bool:
     if group.stage is not CoordinatorState.ENDED or group.result.is_outdated or group.result.outcome is None:
         return False
     if group.generation.number < group.spec.first_generation:
-        return group.roster.should_vacate
+        return group.membership.should_vacate
     return all(agent.status and agent.status.stopped and agent.status.fenced >= group.generation.number for agent in seen.agents)

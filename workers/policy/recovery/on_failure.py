@@ -69,8 +69,8 @@ def launch_timeout_verdict(now: float) -> FailureVerdict:
 
 def find_node_failure(group: Group, seen: GroupObservation, now: float) -> FailureVerdict | None:
     """Return a verdict if a node is lost, an agent is gone or has restarted since this generation began, or a link broke."""
-    if group.roster.lost:
-        return lost_node_verdict(group, seen, min(group.roster.lost), now)
+    if group.membership.lost:
+        return lost_node_verdict(group, seen, min(group.membership.lost), now)
     restarted = [a for a in seen.agents if a.status and a.status.incarnation != group.incarnations.get(a.index)]
     if away := list_lost_agents(seen, now) or restarted:
         return _agent_verdict(group, away[0], now)

@@ -38,8 +38,8 @@ def decide_locating(group: Group, seen: GroupObservation, now: float) -> Transit
     if not are_all_ranks_stopped(seen):
         return stop_ranks(group, seen, now)
     asked = list_state_holders(group, seen) if now - group.since < STOP_LIMIT_S else seen.agents  # don't wait forever for a leaving node
-    if any(a.status is None or not a.status.stopped or a.status.lineup not in (None, group.spec.lineup_hash) for a in asked):
-        return GroupDecision(group, (ChangeActiveNodes(group.spec.lineup),), "Regrouping", now + REPEAT_S)
+    if any(a.status is None or not a.status.stopped or a.status.lineup not in (None, group.spec.active_nodes_hash) for a in asked):
+        return GroupDecision(group, (ChangeActiveNodes(group.spec.active_indexes),), "Regrouping", now + REPEAT_S)
     if drops := drop_stale_snapshots(group, seen):
         return GroupDecision(group, drops, "DroppingStaleSnapshots", now + REPEAT_S)
     newest = find_state_in_memory(group, seen)

@@ -36,7 +36,13 @@ def restart_after_failure(group: Group, ranks: tuple[RankReport, ...], now: floa
     others_failed = any(has_failed(r) and not _restarts_alone(r) for r in (*ranks, *serving))
     connecting = not group.generation.training or (group.progress.reports_steps and not group.is_stepping)
     # Leaving a sick node takes a new generation.
-    if blamed is None or others_failed or connecting or verdict.cause == FailureCause.HARDWARE or blamed.node_index in group.roster.sick:
+    if (
+        blamed is None
+        or others_failed
+        or connecting
+        or verdict.cause == FailureCause.HARDWARE
+        or blamed.node_index in group.membership.sick
+    ):
         return handle_rank_failure(group, now, verdict)
     charged, stop_reason = charge_failure(group, now, verdict)
     if stop_reason is not None:

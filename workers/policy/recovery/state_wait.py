@@ -59,7 +59,7 @@ def _allow_restore(group: Group, now: float) -> GroupDecision:
 
 def mark_state_ready(group: Group) -> Group:
     """Note that every node has the state of ``group.restore``, and let leaving nodes go."""
-    group = group.with_membership(leaving=(), retired=(*group.roster.retired, *group.roster.leaving))
+    group = group.with_membership(leaving=(), retired=(*group.membership.retired, *group.membership.leaving))
     restore = group.restore and replace(group.restore, pending=False)
     return replace(group, restore=restore, unfetched=(), checkpointing=group.checkpointing.without_last_tries())
 

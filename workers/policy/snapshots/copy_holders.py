@@ -32,33 +32,33 @@ _CHOOSES_STATE = (CoordinatorState.STOPPING, CoordinatorState.WARMING, Coordinat
 def update_copy_holder(group: Group, seen: GroupObservation, now: float) -> Group:
     """Follow the grant and the holder's health, and let the holder hand over its copy when the job needs it."""
     group = _follow_grant(group, seen, now)
-    holder = group.roster.copy.holder
+    holder = group.membership.copy.holder
     if holder is None:
         return _appoint(_measure(group, seen, now))
-    if holder in group.roster.retired:
+    if holder in group.membership.retired:
         return _forget(group, now)
     agent = _find_agent(holder, seen)
     group = _judge_holder(group, seen, holder, agent, now)
-    if group.roster.needs_copy:
+    if group.membership.needs_copy:
         return group
     if _is_needed(group, seen, agent, now):
-        return replace(group.with_membership(leaving=(*group.roster.leaving, holder)), unfetched=()).with_copy(is_usable=False)
-    is_dismissed = group.roster.copy.must_go and _has_stopped_sending(seen)
-    if is_dismissed or group.roster.lost or group.roster.is_untried:
+        return replace(group.with_membership(leaving=(*group.membership.leaving, holder)), unfetched=()).with_copy(is_usable=False)
+    is_dismissed = group.membership.copy.must_go and _has_stopped_sending(seen)
+    if is_dismissed or group.membership.lost or group.membership.is_untried:
         return _retire(group, now)
     return _measure(group, seen, now)
 
 
 def direct_copies(group: Group, seen: GroupObservation, now: float) -> tuple[Group, tuple[SendCopies, ...]]:
     """After a decision, retire a holder whose copy must never be used, and tell the training node where to send."""
-    holder, target = group.roster.copy.holder, None
-    if holder in group.roster.retired:
+    holder, target = group.membership.copy.holder, None
+    if holder in group.membership.retired:
         group = _forget(group, now)
-    elif holder is not None and not group.roster.needs_copy:
+    elif holder is not None and not group.membership.needs_copy:
         agent = _find_agent(holder, seen)
         if group.stage in _ENDS or _is_discarded(group, _copy_of(agent).step):
             group = _retire(group, now)
-        elif agent.status and not group.roster.copy.must_go:
+        elif agent.status and not group.membership.copy.must_go:
             target = agent.status.inbox
     is_wrong = any(_responds(agent) and _copy_of(agent).to != target for agent in seen.agents[:1])
     return group, (SendCopies(target),) if is_wrong and group.stage not in _ENDS else ()
@@ -66,7 +66,7 @@ def direct_copies(group: Group, seen: GroupObservation, now: float) -> tuple[Gro
 
 def correct_safe_steps(group: Group, ranks: tuple[RankReport, ...]) -> tuple[RankReport, ...]:
     """The training node knows what its holder has confirmed, but not whether that one is still there."""
-    if len(group.spec.nodes) > 1 or group.roster.copy.is_usable:
+    if len(group.spec.nodes) > 1 or group.membership.copy.is_usable:
         return ranks
     return tuple(replace(rank, safe=replace(rank.safe, on_peers=0)) if rank.safe else rank for rank in ranks)
 
@@ -89,9 +89,9 @@ def _has_stopped_sending(seen: GroupObservation) -> bool:
 
 
 def _follow_grant(group: Group, seen: GroupObservation, now: float) -> Group:
-    copy = group.roster.copy
+    copy = group.membership.copy
     granted = seen.grant.copy_holder if seen.grant else copy.granted
-    if granted is not None and granted.index >= group.roster.next_index:
+    if granted is not None and granted.index >= group.membership.next_index:
         group = group.with_membership(next_index=granted.index + 1)
     return group.with_copy(granted=granted, failed={node: until for node, until in copy.failed.items() if until > now})
 
@@ -99,23 +99,23 @@ def _follow_grant(group: Group, seen: GroupObservation, now: float) -> Group:
 def _measure(group: Group, seen: GroupObservation, now: float) -> Group:
     """Note how much memory a holder needs. It never shrinks, so that a restart does not end the copy."""
     is_young = group.started_at is None or now - group.started_at < TRAINED_S
-    is_changing = bool(group.roster.lost) or group.roster.is_untried or group.stage in _ENDS
+    is_changing = bool(group.membership.lost) or group.membership.is_untried or group.stage in _ENDS
     if len(group.spec.nodes) > 1 or group.spec.trial or is_young or is_changing or _is_barred(group, group.progress.best_step or 0):
         return group.with_copy(bytes=0)
     size = max((_copy_of(agent).bytes for agent in seen.agents), default=0)
-    return group.with_copy(bytes=max(group.roster.copy.bytes, -(-2 * size // MIB) * MIB))
+    return group.with_copy(bytes=max(group.membership.copy.bytes, -(-2 * size // MIB) * MIB))
 
 
 def _appoint(group: Group) -> Group:
-    copy = group.roster.copy
+    copy = group.membership.copy
     if copy.granted is None or copy.granted.index <= copy.last_index or not copy.bytes:
         return group
-    unreleased = copy.indexes & {place.index for place in group.roster.retired}
+    unreleased = copy.indexes & {place.index for place in group.membership.retired}
     return group.with_copy(holder=copy.granted, indexes=unreleased | {copy.granted.index})
 
 
 def _judge_holder(group: Group, seen: GroupObservation, holder: NodePlace, agent: AgentObservation, now: float) -> Group:
-    copy, status = group.roster.copy, agent.status
+    copy, status = group.membership.copy, agent.status
     is_urgent = _copy_of(agent).problem is not None or holder.node_id in seen.shutdowns
     is_silent = now - (agent.missing_since or now) > (SILENT_S if status else START_S)
     problem = _find_problem(seen, agent)
@@ -130,7 +130,7 @@ def _judge_holder(group: Group, seen: GroupObservation, holder: NodePlace, agent
             )
     must_go = copy.must_go or has_failed or copy.granted != holder
     has_step = _copy_of(agent).step > 0 if status else copy.has_step
-    is_usable = has_step and _responds(agent) and not (must_go or group.roster.needs_copy)
+    is_usable = has_step and _responds(agent) and not (must_go or group.membership.needs_copy)
     return group.with_copy(must_go=must_go, is_urgent=is_urgent, has_step=has_step, is_usable=is_usable)
 
 
@@ -144,9 +144,9 @@ def _find_problem(seen: GroupObservation, holder: AgentObservation) -> str | Non
 
 def _is_needed(group: Group, seen: GroupObservation, agent: AgentObservation, now: float) -> bool:
     """Return whether the copy may be newer than all that the lineup and storage can offer."""
-    if agent.node_lost or not group.roster.copy.has_step or group.stage in _ENDS:
+    if agent.node_lost or not group.membership.copy.has_step or group.stage in _ENDS:
         return False
-    if group.roster.lost:
+    if group.membership.lost:
         return True
     if group.stage not in _CHOOSES_STATE:
         return False
@@ -154,9 +154,9 @@ def _is_needed(group: Group, seen: GroupObservation, agent: AgentObservation, no
     if not _responds(agent):
         return are_all_ranks_stopped(seen) and stored < (group.progress.best_step or 0) and _find_own_step(group, seen) < max(stored, 1)
     if list_lost_agents(seen, now):
-        return group.stage in _SAVES or group.roster.is_untried
-    if group.roster.is_untried or not are_all_ranks_stopped(seen):
-        return group.roster.is_untried
+        return group.stage in _SAVES or group.membership.is_untried
+    if group.membership.is_untried or not are_all_ranks_stopped(seen):
+        return group.membership.is_untried
     return _copy_of(agent).step > max(_find_own_step(group, seen), stored)
 
 
@@ -176,15 +176,17 @@ def _is_discarded(group: Group, step: int) -> bool:
 
 
 def _retire(group: Group, now: float) -> Group:
-    assert group.roster.copy.holder is not None
-    return _forget(group.with_membership(retired=(*group.roster.retired, group.roster.copy.holder)), now)
+    assert group.membership.copy.holder is not None
+    return _forget(group.with_membership(retired=(*group.membership.retired, group.membership.copy.holder)), now)
 
 
 def _forget(group: Group, now: float) -> Group:
     """Drop a retired holder. Say so if the job has lost its last good state with it."""
-    copy = group.roster.copy
+    copy = group.membership.copy
     assert copy.holder is not None
-    is_unrestored = bool(group.roster.lost) or (group.roster.is_untried and group.stage in _CHOOSES_STATE and not group.roster.leaving)
+    is_unrestored = bool(group.membership.lost) or (
+        group.membership.is_untried and group.stage in _CHOOSES_STATE and not group.membership.leaving
+    )
     if copy.has_step and is_unrestored and group.may_hold_state and group.stage not in _ENDS:
         stored = group.checkpoint_step or group.spec.committed_step
         instead = f"the checkpoint of step {stored}" if stored else "its start, because it has no checkpoint yet"

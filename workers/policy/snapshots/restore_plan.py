@@ -73,7 +73,7 @@ def plan_fetches(group: Group, seen: GroupObservation) -> dict[int, tuple[FetchP
     if restore is None or not restore.pending:
         return {}
     nodes = [a.index for a in seen.agents if a.status and a.status.fetch and not a.status.fetch.done]
-    world_size, per_node, lineup = restore.world_size or spec.world_size, spec.resources.processes_per_node, spec.lineup
+    world_size, per_node, lineup = restore.world_size or spec.world_size, spec.resources.processes_per_node, spec.active_indexes
     found = _locate_parts(group, seen)
     fetch = _sources(group, seen, found[restore.step, world_size], world_size)
     if restore.world_size is not None:
@@ -91,7 +91,7 @@ def plan_repairs(group: Group, seen: GroupObservation, step: int) -> tuple[Share
     """Return who fetches what before a checkpoint of ``step`` can be written. The nodes in ``seen`` stand in for the others, in turn."""
     spec, present = group.spec, dict.fromkeys(agent.index for agent in list_checkpoint_writers(group, seen))
     parts = _locate_parts(group, seen)[step, spec.world_size]
-    lacking = {node: ranks for node in spec.lineup if (ranks := [rank for rank in spec.ranks_on(node) if rank not in parts.whole])}
+    lacking = {node: ranks for node in spec.active_indexes if (ranks := [rank for rank in spec.ranks_on(node) if rank not in parts.whole])}
     fetch, stand_ins = _sources(group, seen, parts, spec.world_size), cycle(present)
     return tuple(
         ShareRepair(node, node if node in present else next(stand_ins), tuple(map(fetch, ranks))) for node, ranks in lacking.items()
@@ -100,7 +100,7 @@ def plan_repairs(group: Group, seen: GroupObservation, step: int) -> tuple[Share
 
 def _sources(group: Group, seen: GroupObservation, parts: _PartLocations, world_size: int) -> Callable[[int], FetchPlan]:
     """Return a function that lists the sources of a rank's snapshot."""
-    per_node, lineup = group.spec.resources.processes_per_node, group.spec.lineup
+    per_node, lineup = group.spec.resources.processes_per_node, group.spec.active_indexes
     ports = {a.index: a.status.inbox for a in list_state_holders(group, seen) if a.status}
     replicas = {local: _ReplicaHolders(by_node, ports) for local, by_node in parts.shared.items()}
     rebuilt = plan_rebuilds(parts.parity, parts.places, set(range(world_size)))  # any part may turn out to be damaged
@@ -119,7 +119,7 @@ def _shares(group: Group, seen: GroupObservation, step: int, world_size: int) ->
     """Return the old ranks that each node keeps in a resize, and for each whether it keeps the shared part too.
 
     A node keeps what it has. The other ranks are dealt out. It gets the shared parts that it lacks with the old ranks nearest its own."""
-    lineup, per_node = group.spec.lineup, group.spec.resources.processes_per_node
+    lineup, per_node = group.spec.active_indexes, group.spec.resources.processes_per_node
     held = {a.index: a.status.copies for a in seen.agents if a.status}
     shares = {node: {c.rank: c.whole for c in held.get(node, ()) if (c.step, c.world_size) == (step, world_size)} for node in lineup}
     for position, node in enumerate(lineup):

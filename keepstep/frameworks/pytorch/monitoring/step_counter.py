@@ -125,7 +125,7 @@ class _StepCounter:
         except Exception as error:  # an unusual optimizer must not end the script
             self._is_off = True
             if self._page:  # else an incident would take the last counted step for the script's last one
-                self._page.board.forget_restored()
+                self._page.status_page.forget_restored()
                 _forget_first_update()
             print(f"keepstep: The job will show no more steps, because counting them failed: {error!r}", file=sys.stderr, flush=True)
 
@@ -140,16 +140,16 @@ class _StepCounter:
         elif page.pid != os.getpid():
             self._is_off = True
         elif update == self._lead:
-            if id(optimizer.state) != self._checked_state and _read_optimizer_step(optimizer) != page.board.step + 1:
-                page.board.forget_restored()
+            if id(optimizer.state) != self._checked_state and _read_optimizer_step(optimizer) != page.status_page.step + 1:
+                page.status_page.forget_restored()
                 if id(optimizer.state) != self._first_state:
                     _forget_first_update()
             self._checked_state = id(optimizer.state)
-            page.finish_step(page.board.step + 1)
+            page.finish_step(page.status_page.step + 1)
         elif self._lead[0]() is None or self._uncounted[update] >= TAKEOVER:
-            page.board.forget_restored()
+            page.status_page.forget_restored()
             _forget_first_update()
-            page.finish_step(page.board.step + self._uncounted[update])
+            page.finish_step(page.status_page.step + self._uncounted[update])
         else:
             return
         self._lead = update
@@ -158,20 +158,22 @@ class _StepCounter:
     def _begin(self, optimizer: Optimizer, updates: int) -> None:
         """Publish the first step. ``updates``: those of the optimizer in this process."""
         may_replay = any(group.get("capturable") for group in optimizer.param_groups)  # a CUDA graph runs no hook
-        if may_replay or (board := _claim_page()) is None:
+        if may_replay or (status_page := _claim_page()) is None:
             self._is_off = True
             return
-        self._page = _StepPublisher(board)
+        self._page = _StepPublisher(status_page)
         self._first_state = id(optimizer.state)
-        if board.step:
+        if status_page.step:
             _forget_first_update()
         elif self._initial and (file := _first_update_file()):
             write_atomically(file, json.dumps(asdict(self._initial.describe(optimizer))).encode())
-        if board.step or not (step := _read_optimizer_step(optimizer)):  # an earlier program of the job's shell script may have trained
-            board.forget_restored()
-            step = board.step + 1
+        if status_page.step or not (
+            step := _read_optimizer_step(optimizer)
+        ):  # an earlier program of the job's shell script may have trained
+            status_page.forget_restored()
+            step = status_page.step + 1
         else:
-            board.restored(step - 1 if step > updates else 0)
+            status_page.restored(step - 1 if step > updates else 0)
         self._page.finish_step(step)
 
 
@@ -218,17 +220,17 @@ def _claim_page() -> StatusPage | None:
         return None
     generation = int(os.environ["KEEPSTEP_GENERATION"])
     with contextlib.suppress(FileNotFoundError):
-        if (board := StatusPage.open(files.counted_steps(rank))).read().generation == generation:
-            return board
+        if (status_page := StatusPage.open(files.counted_steps(rank))).read().generation == generation:
+            return status_page
     return StatusPage.create(files.counted_steps(rank), generation, os.getpid())
 
 
 class _StepPublisher:
     """Publishes steps with their times. The excess of an unusually long one counts as work between steps, such as an evaluation."""
 
-    def __init__(self, board: StatusPage) -> None:
-        self.board, self.pid = board, os.getpid()
-        earlier = board.read().times
+    def __init__(self, status_page: StatusPage) -> None:
+        self.status_page, self.pid = status_page, os.getpid()
+        earlier = status_page.read().times
         self._steps, self._seconds, self._between_s = (earlier.steps, earlier.seconds, earlier.between_steps) if earlier else (0, 0.0, 0.0)
         self._recent: deque[float] = deque(maxlen=15)
         self._last_at: float | None = None
@@ -239,10 +241,10 @@ class _StepPublisher:
             self._recent.append(seconds := now - self._last_at)
             if seconds > PAUSE_S and seconds > PAUSE_FACTOR * (usual := statistics.median_low(self._recent)):
                 self._between_s += seconds - usual
-            self._steps, self._seconds = self._steps + step - self.board.step, self._seconds + seconds
+            self._steps, self._seconds = self._steps + step - self.status_page.step, self._seconds + seconds
         self._last_at = now
-        self.board.times(step, (self._steps, self._seconds, math.nan, math.nan, 0.0, self._between_s, 0.0))
-        self.board.finish_step(step, unix_time())
+        self.status_page.times(step, (self._steps, self._seconds, math.nan, math.nan, 0.0, self._between_s, 0.0))
+        self.status_page.finish_step(step, unix_time())
 
 
 class InitialWeights:

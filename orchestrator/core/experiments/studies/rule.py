@@ -43,17 +43,19 @@ def plan_study_trials(spec: JobSpec) -> dict[str, JobSpec]:
     return KINDS[spec.study.kind].planned(spec, spec.study)
 
 
-def advance_study(job: Job, roster: ExperimentView, moves: ExperimentDecision, may_start: bool, now: float) -> None:
+def advance_study(job: Job, experiment: ExperimentView, moves: ExperimentDecision, may_start: bool, now: float) -> None:
     assert job.spec.study is not None
-    for member, own in roster.active:
+    for member, own in experiment.active:
         if own is None or own.state.final:
             moves.members.append(replace(member, status=MemberStatus.SETTLED))
-        elif member.name in roster.trials:
-            _steer_trial(roster.trials[member.name], job.spec.study, moves, now)
-    if roster.active or len(roster.trials) < moves.state.started:
+        elif member.name in experiment.trials:
+            _steer_trial(experiment.trials[member.name], job.spec.study, moves, now)
+    if experiment.active or len(experiment.trials) < moves.state.started:
         return
     try:
-        found = KINDS[job.spec.study.kind].conclude(StudyContext(job.spec, plan_study_trials(job.spec), roster.trials, roster.cluster))
+        found = KINDS[job.spec.study.kind].conclude(
+            StudyContext(job.spec, plan_study_trials(job.spec), experiment.trials, experiment.cluster)
+        )
     except TrialNeededError as needed:
         if may_start:
             moves.starts.append(MemberStart(ExperimentMember(moves.state.started, needed.name), needed.spec))
@@ -61,7 +63,7 @@ def advance_study(job: Job, roster: ExperimentView, moves: ExperimentDecision, m
         return
     except UnusableTrialError as error:
         found = build_findings("unknown", str(error))
-    finish_study(found | {"data": found["data"] | {f"{name}_job": trial.job.id for name, trial in roster.trials.items()}}, moves)
+    finish_study(found | {"data": found["data"] | {f"{name}_job": trial.job.id for name, trial in experiment.trials.items()}}, moves)
 
 
 def finish_study(found: Findings, moves: ExperimentDecision) -> None:

@@ -49,6 +49,6 @@ def test_an_evaluation_is_work_between_steps(warm: Warm, shm: Path) -> None:
 
 def test_counted_steps_vanish_when_the_script_calls_start(warm: Warm, shm: Path) -> None:
     rank = watched(warm, shm, "two")
-    rank.board.attach()
+    rank.status_page.attach()
     rank.read_status_page()
     assert (rank.report.counted, rank.report.step, rank.report.new_step_at) == (False, None, None)

@@ -194,9 +194,9 @@ def test_each_old_rank_is_a_sign_of_life(shm: Path, monkeypatch: pytest.MonkeyPa
     with connected(shm, 3) as nodes:
         train(nodes, 3)
         resize(nodes, 3, 2)
-        board = StatusPage.create(NodeFiles(nodes[0].shm).status_page(0), GENERATION, 1)
-        board.phase(RankPhase.RESTORE)
-        monkeypatch.setattr(PROGRESS, "_board", board)
+        status_page = StatusPage.create(NodeFiles(nodes[0].shm).status_page(0), GENERATION, 1)
+        status_page.phase(RankPhase.RESTORE)
+        monkeypatch.setattr(PROGRESS, "_status_page", status_page)
         watched = WatchedRank(
             rank_report(0, pid=None), LaunchOrder(GENERATION, NOTHING, 6, "", 1, False), StepTimeWindow(), nodes[0].shm, []
         )
@@ -205,7 +205,7 @@ def test_each_old_rank_is_a_sign_of_life(shm: Path, monkeypatch: pytest.MonkeyPa
         with relays(nodes[:2], 6):
             assert len(list(read_state(config, RestoreConfig(5, Source.PEER, None, 6)).ranks)) == 6  # type: ignore[arg-type]
         watched.read_status_page()
-    assert (board.read().progress, watched.signs.shown != before) == (6, True)
+    assert (status_page.read().progress, watched.signs.shown != before) == (6, True)
 
 
 @pytest.mark.slow

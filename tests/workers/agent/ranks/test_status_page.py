@@ -26,13 +26,13 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def board(path: Path) -> Iterator[StatusPage]:
+def status_page(path: Path) -> Iterator[StatusPage]:
     made = StatusPage.create(path, 3, 4711)
     yield made
     made.close()
 
 
-def test_a_fresh_page(board: StatusPage, path: Path) -> None:
+def test_a_fresh_page(status_page: StatusPage, path: Path) -> None:
     seen = StatusPage.open(path).read()
     assert (seen.generation, seen.pid, seen.phase, seen.step, seen.steps, seen.metrics) == (3, 4711, RankPhase.START, 0, (), {})
     assert (seen.step_at, seen.first_step_at, seen.restored_at, seen.failed_at, seen.restored, seen.reports_steps) == (
@@ -48,14 +48,14 @@ def test_a_fresh_page(board: StatusPage, path: Path) -> None:
     assert [file.name for file in path.parent.iterdir()] == ["board-0"]
 
 
-def test_round_trip(board: StatusPage, path: Path) -> None:
-    board.attach()
-    board.restored(40)
-    board.phase(RankPhase.EVAL)
-    board.finish_step(41, 1000.25)
-    board.finish_step(42, 1000.5)
-    board.metrics({"loss": 0.5, "lr": 1e-3})
-    board.failed()
+def test_round_trip(status_page: StatusPage, path: Path) -> None:
+    status_page.attach()
+    status_page.restored(40)
+    status_page.phase(RankPhase.EVAL)
+    status_page.finish_step(41, 1000.25)
+    status_page.finish_step(42, 1000.5)
+    status_page.metrics({"loss": 0.5, "lr": 1e-3})
+    status_page.failed()
     seen = StatusPage.open(path).read()
     assert (seen.reports_steps, seen.restored, seen.phase, seen.step, seen.step_at) == (True, 40, RankPhase.EVAL, 42, 1000.5)
     assert (seen.steps, seen.first_step_at, seen.metrics) == (((41, 1000.25), (42, 1000.5)), 1000.25, {"loss": 0.5, "lr": 1e-3})
@@ -65,81 +65,81 @@ def test_round_trip(board: StatusPage, path: Path) -> None:
 
 
 @pytest.mark.parametrize("phase", list(RankPhase))
-def test_every_phase_can_be_shown(board: StatusPage, path: Path, phase: RankPhase) -> None:
-    board.phase(phase)
+def test_every_phase_can_be_shown(status_page: StatusPage, path: Path, phase: RankPhase) -> None:
+    status_page.phase(phase)
     assert StatusPage.open(path).read().phase is phase
 
 
-def test_starting_from_nothing_is_a_restore_of_step_zero(board: StatusPage) -> None:
-    board.restored(0)
-    seen = board.read()
+def test_starting_from_nothing_is_a_restore_of_step_zero(status_page: StatusPage) -> None:
+    status_page.restored(0)
+    seen = status_page.read()
     assert (seen.restored, seen.restored_at is not None) == (0, True)
 
 
 @pytest.mark.parametrize("steps", [1, RING - 1, RING, RING + 1, 5 * RING + 7])
-def test_the_ring_keeps_the_newest_steps_in_order(board: StatusPage, steps: int) -> None:
+def test_the_ring_keeps_the_newest_steps_in_order(status_page: StatusPage, steps: int) -> None:
     for step in range(1, steps + 1):
-        board.finish_step(step, 1000.0 + step)
-    seen = board.read()
+        status_page.finish_step(step, 1000.0 + step)
+    seen = status_page.read()
     assert seen.steps == tuple((s, 1000.0 + s) for s in range(max(1, steps - RING + 1), steps + 1))
     assert (seen.step, seen.first_step_at) == (steps, 1001.0)
 
 
-def test_a_step_that_is_half_written_is_not_seen(board: StatusPage) -> None:
+def test_a_step_that_is_half_written_is_not_seen(status_page: StatusPage) -> None:
     """Its time is written before its number counts."""
-    board.finish_step(7, 1007.0)
-    layout._STEP.pack_into(board._memory, layout._AT_RING + 8 * layout._STEP.size, 8, 1008.0, 0.0)
-    assert (board.read().step, board.read().steps) == (7, ((7, 1007.0),))
+    status_page.finish_step(7, 1007.0)
+    layout._STEP.pack_into(status_page._memory, layout._AT_RING + 8 * layout._STEP.size, 8, 1008.0, 0.0)
+    assert (status_page.read().step, status_page.read().steps) == (7, ((7, 1007.0),))
 
 
-def test_names_of_metrics_come_as_text_that_every_encoder_takes(board: StatusPage) -> None:
-    board.metrics({"loß\udcff": 1.0})
-    assert board.read().metrics == {"loß?": 1.0}
+def test_names_of_metrics_come_as_text_that_every_encoder_takes(status_page: StatusPage) -> None:
+    status_page.metrics({"loß\udcff": 1.0})
+    assert status_page.read().metrics == {"loß?": 1.0}
 
 
-def test_torn_metrics_are_dropped(board: StatusPage) -> None:
-    board.metrics({"loss": 1.0})
-    sequence = struct.unpack_from("<Q", board._memory, layout._AT_METRICS)[0]
-    struct.pack_into("<Q", board._memory, layout._AT_METRICS, sequence + 1)
-    assert board.read().metrics == {}
-    struct.pack_into("<Q", board._memory, layout._AT_METRICS, sequence + 2)
-    assert board.read().metrics == {"loss": 1.0}
+def test_torn_metrics_are_dropped(status_page: StatusPage) -> None:
+    status_page.metrics({"loss": 1.0})
+    sequence = struct.unpack_from("<Q", status_page._memory, layout._AT_METRICS)[0]
+    struct.pack_into("<Q", status_page._memory, layout._AT_METRICS, sequence + 1)
+    assert status_page.read().metrics == {}
+    struct.pack_into("<Q", status_page._memory, layout._AT_METRICS, sequence + 2)
+    assert status_page.read().metrics == {"loss": 1.0}
 
 
-def test_metrics_that_change_while_they_are_read_are_dropped(board: StatusPage, monkeypatch: pytest.MonkeyPatch) -> None:
-    board.metrics({"loss": 1.0})
-    get = board._get
+def test_metrics_that_change_while_they_are_read_are_dropped(status_page: StatusPage, monkeypatch: pytest.MonkeyPatch) -> None:
+    status_page.metrics({"loss": 1.0})
+    get = status_page._get
     read: list[int] = []
 
     def slow(at: int) -> int:
         if at == layout._AT_METRICS and read.count(at) == 1:
             read.append(at)
-            board.metrics({"loss": 2.0})
+            status_page.metrics({"loss": 2.0})
         read.append(at)
         return get(at)
 
-    monkeypatch.setattr(board, "_get", slow)
-    assert board._read_metrics() == ({}, {}, None)
+    monkeypatch.setattr(status_page, "_get", slow)
+    assert status_page._read_metrics() == ({}, {}, None)
 
 
-def test_too_many_metrics_are_refused_with_the_limit(board: StatusPage) -> None:
+def test_too_many_metrics_are_refused_with_the_limit(status_page: StatusPage) -> None:
     room = layout._METRICS_ROOM
     overhead = len(json.dumps([{"": 1.0}, {}]))
-    board.metrics({"k" * (room - overhead): 1.0})
-    assert list(board.read().metrics.values()) == [1.0]
+    status_page.metrics({"k" * (room - overhead): 1.0})
+    assert list(status_page.read().metrics.values()) == [1.0]
     with pytest.raises(ValueError, match=f"metrics: {room + 1} bytes as JSON, but the limit is {room}. Pass fewer values"):
-        board.metrics({"k" * (room - overhead + 1): 1.0})
-    assert list(board.read().metrics.values()) == [1.0]
+        status_page.metrics({"k" * (room - overhead + 1): 1.0})
+    assert list(status_page.read().metrics.values()) == [1.0]
 
 
-def test_the_agent_asks_for_a_checkpoint(board: StatusPage, path: Path) -> None:
-    assert board.checkpoint_request == 0
+def test_the_agent_asks_for_a_checkpoint(status_page: StatusPage, path: Path) -> None:
+    assert status_page.checkpoint_request == 0
     StatusPage.open(path).checkpoint_request = 50
-    assert board.checkpoint_request == 50
+    assert status_page.checkpoint_request == 50
 
 
-def test_a_new_page_does_not_disturb_the_reader_of_the_old_one(board: StatusPage, path: Path) -> None:
-    board.finish_step(1, 1001.0)
+def test_a_new_page_does_not_disturb_the_reader_of_the_old_one(status_page: StatusPage, path: Path) -> None:
+    status_page.finish_step(1, 1001.0)
     reader = StatusPage.open(path)
     StatusPage.create(path, 4, 4712).finish_step(9, 1009.0)
     assert (reader.read().generation, reader.read().step) == (3, 1)
@@ -169,32 +169,32 @@ def test_the_page_outlives_a_killed_rank(path: Path) -> None:
     assert (seen.step, seen.step_at, seen.metrics) == (12, 1012.0, {"loss": 3.0})
 
 
-def test_the_time_between_steps_leaves_announced_phases_out(board: StatusPage) -> None:
+def test_the_time_between_steps_leaves_announced_phases_out(status_page: StatusPage) -> None:
     for step, at, phases_s in ((1, 1000.0, 0.0), (2, 1000.5, 0.0), (3, 1031.0, 30.0), (4, 1031.5, 0.0)):
-        board.finish_step(step, at, phases_s)
-    assert board.read().gaps == (0.5, 0.5, 0.5)
+        status_page.finish_step(step, at, phases_s)
+    assert status_page.read().gaps == (0.5, 0.5, 0.5)
 
 
-def test_non_finite_metrics_are_reported_with_their_first_step(board: StatusPage) -> None:
-    board.metrics({"loss": float("nan"), "norm": float("inf")}, {"loss": 15, "norm": 16}, since=15)
-    seen = board.read()
+def test_non_finite_metrics_are_reported_with_their_first_step(status_page: StatusPage) -> None:
+    status_page.metrics({"loss": float("nan"), "norm": float("inf")}, {"loss": 15, "norm": 16}, since=15)
+    seen = status_page.read()
     assert math.isnan(seen.metrics["loss"])
     assert seen.metrics["norm"] == math.inf
     assert (seen.nonfinite, seen.nonfinite_since) == ({"loss": 15, "norm": 16}, 15)
-    board.metrics({"loss": 1.0}, {"loss": 15, "norm": 16})
-    assert (board.read().nonfinite, board.read().nonfinite_since) == ({"loss": 15, "norm": 16}, 0)
+    status_page.metrics({"loss": 1.0}, {"loss": 15, "norm": 16})
+    assert (status_page.read().nonfinite, status_page.read().nonfinite_since) == ({"loss": 15, "norm": 16}, 0)
 
 
 @pytest.mark.parametrize("at", [layout._AT_PHASE, layout._AT_STEP, layout._AT_RESTORED, layout._AT_PHASE_AT, layout._AT_NONFINITE])
-def test_what_no_rank_writes_is_an_error_of_one_kind(board: StatusPage, at: int) -> None:
-    board.finish_step(3, 1000.0)
-    board._memory[at : at + 8] = b"\xff" * 8
+def test_what_no_rank_writes_is_an_error_of_one_kind(status_page: StatusPage, at: int) -> None:
+    status_page.finish_step(3, 1000.0)
+    status_page._memory[at : at + 8] = b"\xff" * 8
     with pytest.raises(ValueError, match="invalid"):
-        board.read()
+        status_page.read()
 
 
-def test_random_bytes_raise_nothing_else(board: StatusPage) -> None:
+def test_random_bytes_raise_nothing_else(status_page: StatusPage) -> None:
     for seed in range(200):
-        board._memory[8:SIZE] = random.Random(seed).randbytes(SIZE - 8)
+        status_page._memory[8:SIZE] = random.Random(seed).randbytes(SIZE - 8)
         with contextlib.suppress(ValueError):
-            board.read()
+            status_page.read()

@@ -47,7 +47,7 @@ async def train_and_get_lost(spec: GroupSpec, patch: pytest.MonkeyPatch, step: i
         await group.until(is_safe, 90)
         group.kill()
         lost = group.coordinator.group
-        agents = [group.actors.pop(index).agent for index in spec.lineup]
+        agents = [group.actors.pop(index).agent for index in spec.active_indexes]
         await asyncio.gather(*(agent.parts.close(keep_snapshots=True) for agent in agents))
     assert clean_up_group(spec.key, keep_snapshots=True) == []
     assert lost.restore is not None

@@ -37,7 +37,7 @@ def test_a_recovery_lasts_until_a_new_step(ranks: list[RankReport]) -> None:
 
 
 def test_neither_a_drain_nor_a_script_without_further_steps_waits_forever() -> None:
-    drained = replace(RECOVERS, roster=replace(RECOVERS.roster, draining=frozenset({0})))
+    drained = replace(RECOVERS, membership=replace(RECOVERS.membership, draining=frozenset({0})))
     assert training_since(drained, tuple(counted(new_step_at=None)), NOW) == NOW - 20
     assert training_since(RECOVERS, (silent(0), silent(1)), NOW) == NOW - 20 + RECOVERS.spec.timeouts.start_s
 
@@ -81,7 +81,12 @@ def test_only_proof_ends_a_day_of_silence(waits_for: KernelWait | None, stage: C
 def test_updates_before_the_script_calls_start_are_forgotten() -> None:
     before = decide_group(COUNTS, ranks_seen(*counted()), NOW).group
     after = decide_group(before, ranks_seen(silent(0, reports_steps=True), counted()[1]), NOW).group
-    assert (before.books.best_step, after.books.best_step, after.progress.best_step, after.progress.counted_step) == (41, 0, None, None)
+    assert (before.time_account.best_step, after.time_account.best_step, after.progress.best_step, after.progress.counted_step) == (
+        41,
+        0,
+        None,
+        None,
+    )
 
 
 @pytest.mark.parametrize(

@@ -111,7 +111,7 @@ def test_only_proof_books_steps_as_lost(
     after = decide(decide(replace(restarted(), recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), ranks), ranks)
     assert [words in text for text in warnings(after)] == ([True] if words else [])
     assert (after.history.incidents[0].lost_steps, after.protection.report) == (lost, report)
-    assert (Bucket.REPEATED_STEPS in after.books.seconds) == (lost is not None)
+    assert (Bucket.REPEATED_STEPS in after.time_account.seconds) == (lost is not None)
 
 
 def test_starting_over_needs_no_incident_to_be_noticed() -> None:
@@ -159,7 +159,7 @@ def test_a_later_stage_has_its_own_start(
     job = decide(decide(job, ranks), ranks)
     assert [words in text for text in warnings(job)] == ([True] if words else [])
     assert (job.history.incidents[0].lost_steps, job.progress.best_step) == (lost, 40)
-    seconds = job.books.seconds
+    seconds = job.time_account.seconds
     assert (seconds.get(Bucket.REPEATED_STEPS, 0), seconds[Bucket.UNMEASURED]) == pytest.approx((repeated_s, 16 - repeated_s))
     assert decide(job, [rank(n, step=41) for n in range(2)]).protection.later_stage is None
 

@@ -63,7 +63,7 @@ def test_partners_share_a_machine_only_if_it_has_most_nodes(nodes: int) -> None:
     for names in combinations_with_replacement("abcd", nodes):
         job = replace(spec(nodes=nodes), nodes=tuple(NodePlace(10 + at, f"n{at}", name) for at, name in enumerate(names)))
         groups = form_parity_groups([""] * nodes, names)
-        pairs = [(at, job.positions[job.neighbor(index, 1)]) for at, index in enumerate(job.lineup)]
+        pairs = [(at, job.positions[job.neighbor(index, 1)]) for at, index in enumerate(job.active_indexes)]
         assert min(map(len, groups)) > 1
         assert sorted(holder for _, holder in pairs) == list(range(nodes))
         for partners in (groups, pairs):

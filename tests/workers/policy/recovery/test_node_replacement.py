@@ -44,9 +44,9 @@ SPARE = AgentObservation(2, status(2))
 GONE = AgentObservation(1, status(1, rank(1)), NOW - 1, died=True, node_lost=True, ranks_ended_by=NOW)
 
 
-def trained(stage: CoordinatorState, spares: tuple[int, ...] = (2,), roster: dict[str, Any] | None = None, **changes: Any) -> Group:
+def trained(stage: CoordinatorState, spares: tuple[int, ...] = (2,), membership: dict[str, Any] | None = None, **changes: Any) -> Group:
     made = group(stage, started_at=NOW - 100, training=stage is CoordinatorState.TRAINING, **changes)
-    return made.with_membership(spares=tuple(SpareNode(PLACES[index], NOW - 5) for index in spares), next_index=6, **roster or {})
+    return made.with_membership(spares=tuple(SpareNode(PLACES[index], NOW - 5) for index in spares), next_index=6, **membership or {})
 
 
 def witness(silent_s: float, index: int = 0, **changes: Any) -> AgentObservation:
@@ -85,7 +85,7 @@ ELASTIC = {"elastic": True, "short_since": NOW - 10}
 
 
 @pytest.mark.parametrize(
-    ("size", "roster", "ready", "warming", "lineup"),
+    ("size", "membership", "ready", "warming", "lineup"),
     [
         pytest.param(3, {}, (3,), (), (0, 1, 2), id="nothing to do"),
         pytest.param(3, {"lost": {1}}, (3,), (4,), (0, 3, 2), id="the others keep their ranks"),
@@ -104,8 +104,8 @@ ELASTIC = {"elastic": True, "short_since": NOW - 10}
         pytest.param(2, {"elastic": True}, (3, 4), (), (0, 1, 3), id="grows"),
     ],
 )
-def test_the_best_lineup(size: int, roster: dict[str, Any], ready: tuple[int, ...], warming: tuple[int, ...], lineup: Any) -> None:
-    given = trained(CoordinatorState.REPLACING, (), roster, given=replace(spec(3, min_nodes=2), nodes=tuple(PLACES[:size])))
+def test_the_best_lineup(size: int, membership: dict[str, Any], ready: tuple[int, ...], warming: tuple[int, ...], lineup: Any) -> None:
+    given = trained(CoordinatorState.REPLACING, (), membership, given=replace(spec(3, min_nodes=2), nodes=tuple(PLACES[:size])))
     spares = tuple(SpareNode(PLACES[index], None if index in ready else NOW) for index in ready + warming)
     assert choose_active_nodes(given.with_membership(spares=spares), NOW) == (lineup and tuple(PLACES[index] for index in lineup))
 
@@ -170,7 +170,7 @@ SICK = DRAIN | {"sick": {1: "GPU 0 stopped working (XID 79)"}}
 
 def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
     asked = decide_group(
-        trained(CoordinatorState.TRAINING, roster=DRAIN), look(status(0, rank(0)), status(1, rank(1)), others=(SPARE,)), NOW
+        trained(CoordinatorState.TRAINING, membership=DRAIN), look(status(0, rank(0)), status(1, rank(1)), others=(SPARE,)), NOW
     )
     assert asked.actions == (PauseRanks(GENERATION, 42),)
     paused = [status(index, rank(index, phase=RankPhase.PAUSED, phase_at=NOW)) for index in (0, 1)]
@@ -183,18 +183,18 @@ def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
     assert decide_group(asked.group, evaluating, NOW + 300).group.stage is CoordinatorState.TRAINING
     stopping = decide_group(asked.group, look(*paused, others=(SPARE,)), NOW)
     moved = decide_group(stopping.group, look(status(0), status(1), others=(SPARE,)), NOW)
-    assert (moved.group.spec.lineup, moved.group.roster.leaving, moved.actions) == ((0, 2), (PLACES[1],), ())
+    assert (moved.group.spec.active_indexes, moved.group.membership.leaving, moved.actions) == ((0, 2), (PLACES[1],), ())
     assert moved.group.history.failures == moved.group.history.incidents == ()
 
 
 def test_a_crash_on_a_sick_node_names_the_fault_once_the_node_is_replaced() -> None:
-    before = trained(CoordinatorState.REPLACING, roster=SICK, recovery=recovery(blamed_node="n1"))
+    before = trained(CoordinatorState.REPLACING, membership=SICK, recovery=recovery(blamed_node="n1"))
     (incident,) = decide_group(before, look(status(0), status(1), others=(SPARE,)), NOW).group.history.incidents
     assert incident.hint == "node n1 has a fault: GPU 0 stopped working (XID 79)"
 
 
 def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_not_a_success() -> None:
-    before = trained(CoordinatorState.TRAINING, roster=DRAIN, reports_steps=False)
+    before = trained(CoordinatorState.TRAINING, membership=DRAIN, reports_steps=False)
     asked = decide_group(before, look(status(0, silent(0)), status(1, silent(1)), others=(SPARE,)), NOW)
     assert (asked.actions, asked.group.generation.move) == (TERMINATE, PlannedMove(NOW, None))
     exited = [status(index, ended(index, signaled_by_us=True), stopped=False) for index in (0, 1)]
@@ -202,7 +202,7 @@ def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_not_a_success()
 
 
 @pytest.mark.parametrize(
-    ("roster", "blamed", "ago_s", "stage"),
+    ("membership", "blamed", "ago_s", "stage"),
     [
         (SICK, "n1", 1, CoordinatorState.REPLACING),
         (DRAIN, "n1", 1, CoordinatorState.LOCATING),
@@ -211,9 +211,9 @@ def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_not_a_success()
     ],
 )
 def test_ranks_do_not_restart_on_a_sick_node_that_failed(
-    roster: dict[str, Any], blamed: str, ago_s: float, stage: CoordinatorState
+    membership: dict[str, Any], blamed: str, ago_s: float, stage: CoordinatorState
 ) -> None:
-    before = trained(CoordinatorState.STOPPING, (), roster, recovery=recovery(decided_at=NOW - ago_s, blamed_node=blamed))
+    before = trained(CoordinatorState.STOPPING, (), membership, recovery=recovery(decided_at=NOW - ago_s, blamed_node=blamed))
     assert decide_group(before, look(status(0), status(1)), NOW).group.stage is stage
 
 
@@ -266,15 +266,15 @@ def test_an_old_spare_may_restart_its_launcher() -> None:
 @pytest.mark.parametrize(("texts", "events"), [([], ["NodesChanging"]), ([""], []), ([COPIES_BLOCK], ["NodesChanging"])])
 def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], events: list[str]) -> None:
     notes = tuple((0, EventReason.SNAPSHOTS_DEGRADED, text) for text in texts)
-    before = trained(CoordinatorState.TRAINING, roster={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
+    before = trained(CoordinatorState.TRAINING, membership={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
     assert said(decide_group(before, look(status(0, rank(0), notes=notes), others=(SPARE,)), NOW)) == events
 
 
 @pytest.mark.parametrize(
-    ("roster", "stage", "cause"), [(SICK, CoordinatorState.STOPPING, "hardware"), (DRAIN, CoordinatorState.SAVING, "exception")]
+    ("membership", "stage", "cause"), [(SICK, CoordinatorState.STOPPING, "hardware"), (DRAIN, CoordinatorState.SAVING, "exception")]
 )
-def test_an_error_on_a_sick_node_does_not_fail_the_job(roster: dict[str, Any], stage: CoordinatorState, cause: str) -> None:
-    after = decide_group(trained(CoordinatorState.TRAINING, (), roster), look(status(0, rank(0)), status(1, RAISED)), NOW).group
+def test_an_error_on_a_sick_node_does_not_fail_the_job(membership: dict[str, Any], stage: CoordinatorState, cause: str) -> None:
+    after = decide_group(trained(CoordinatorState.TRAINING, (), membership), look(status(0, rank(0)), status(1, RAISED)), NOW).group
     assert (after.stage, after.history.incidents[-1].cause) == (stage, cause)
 
 
@@ -297,16 +297,17 @@ def test_an_unwanted_node(spares: tuple[int, ...], changes: dict[str, Any], doub
 
 @pytest.mark.parametrize(("waited_s", "shunned"), [(SHORT_SHUN_S - 1, {"n2"}), (SHORT_SHUN_S + 1, set())])
 def test_a_job_that_stands_still_tries_a_shunned_node_again(waited_s: float, shunned: set[str]) -> None:
-    roster = {"lost": frozenset({1}), "short_since": NOW - 100, "shunned": {"n2": NOW - waited_s + SHUN_S}}
+    membership = {"lost": frozenset({1}), "short_since": NOW - 100, "shunned": {"n2": NOW - waited_s + SHUN_S}}
     assert (
-        build_node_report(update_membership(trained(CoordinatorState.REPLACING, (), roster), look(status(0), GONE), NOW)).shunned == shunned
+        build_node_report(update_membership(trained(CoordinatorState.REPLACING, (), membership), look(status(0), GONE), NOW)).shunned
+        == shunned
     )
 
 
 @pytest.mark.parametrize(("url", "warns"), [("s3://bucket/job", True), ("/shared/job", False), ("file:///shared/job", False)])
 def test_a_lost_node_takes_files_with_it_only_with_an_object_store(url: str, warns: bool) -> None:
     before = trained(
-        CoordinatorState.REPLACING, roster={"lost": frozenset({1})}, given=replace(spec(), storage_url=url), recovery=recovery()
+        CoordinatorState.REPLACING, membership={"lost": frozenset({1})}, given=replace(spec(), storage_url=url), recovery=recovery()
     )
     seen = look(status(0, stopped=True, fenced=GENERATION), GONE, others=(SPARE,))
     decision = decide_group(replace(before, ranks=(rank(0), rank(1))), seen, NOW)

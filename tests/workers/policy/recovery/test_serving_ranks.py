@@ -26,7 +26,7 @@ ALONE, ALL = "restart_rank", "restart_in_place"
 def training(**limits: Any) -> Group:
     given, incarnations = spec(4, roles=ROLES, **limits), {index: f"i{index}" for index in range(4)}
     made = group(CoordinatorState.TRAINING, NOW - 700, given=given, incarnations=incarnations, training=True, started_at=NOW - 700)
-    return replace(made, books=replace(made.books, generation=GENERATION))
+    return replace(made, time_account=replace(made.time_account, generation=GENERATION))
 
 
 def serving(number: int, **changes: Any) -> RankReport:
@@ -107,7 +107,7 @@ def test_a_restart_is_ordered_until_it_shows_and_closed_by_the_next_step() -> No
     closed = decide(started.group, new, rank(0, step=41, step_at=NOW + 1), now=NOW + 1).group
     assert [(i.recovery_seconds, i.lost_steps, i.blamed_node) for i in closed.history.incidents] == [(1.5, 0, "n1")]
     assert build_timesheet(closed, NOW + 2).pending is Bucket.PRODUCTIVE
-    assert Bucket.RECOVERY not in closed.books.seconds
+    assert Bucket.RECOVERY not in closed.time_account.seconds
 
 
 def test_a_worker_that_dies_again_without_a_step_waits() -> None:
@@ -117,7 +117,7 @@ def test_a_worker_that_dies_again_without_a_step_waits() -> None:
 
 
 def test_the_wait_for_a_frozen_worker_is_booked_as_recovery() -> None:
-    assert decide(EXAMINED, WAITS, serving(1, os_state="T")).group.books.seconds[Bucket.RECOVERY] == 10
+    assert decide(EXAMINED, WAITS, serving(1, os_state="T")).group.time_account.seconds[Bucket.RECOVERY] == 10
 
 
 def test_an_agent_replaces_a_process_once_and_spares_serving_ranks_from_sigterm(tmp_path: Path) -> None:

@@ -83,7 +83,7 @@ def test_a_holder_goes_once_the_training_node_has_answered(changes: dict[str, An
     report = build_node_report(second.group)
     assert (second.actions, second.reason, said(second)) == ((ReleaseNode(PLACE),), "Training", [])
     assert (report.failed_holders, report.held, report.gone, report.draining) == (failed, {0}, set(), set())
-    assert decide(second.group, SILENT, **changes).group.roster.copy.holder is None
+    assert decide(second.group, SILENT, **changes).group.membership.copy.holder is None
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_a_copy_that_the_replacement_cannot_fetch_is_saved(vacate: Vacate | None
     )
     node = AgentObservation(0, status(0, rank(0, step=None, new_step_at=None), fetch=FetchStatus(problem="no room")))
     after = decide(given, node).group
-    assert (after.stage, after.unfetched, after.roster.needs_copy) == (CoordinatorState.SAVING, (), True)
+    assert (after.stage, after.unfetched, after.membership.needs_copy) == (CoordinatorState.SAVING, (), True)
 
 
 @pytest.mark.parametrize(("storage_away", "tries", "stays"), [(True, 0, True), (False, 0, True), (False, 5, False)])
@@ -164,7 +164,7 @@ def test_a_second_replacement_still_depends_on_the_holder() -> None:
         draining=frozenset({0}), spares=(SpareNode(NodePlace(2, "n2"), None),)
     )
     after = decide_group(given, look(status(0), others=(AgentObservation(2, status(2)), holder())), NOW).group
-    assert (after.spec.lineup, after.depends_on_holder) == ((2,), True)
+    assert (after.spec.active_indexes, after.depends_on_holder) == ((2,), True)
 
 
 def test_a_job_that_must_make_room_saves_its_copy_when_the_replacement_is_lost_too() -> None:
@@ -183,13 +183,13 @@ def test_a_copy_that_cannot_be_saved_waits_for_the_node_that_is_coming() -> None
     given = replace(STOPPED, stage=CoordinatorState.SAVING, checkpointing=replace(STOPPED.checkpointing, last_problem="its agent died"))
     given = given.with_membership(leaving=(PLACE,), spares=(SpareNode(NodePlace(2, "n2"), NOW),))
     after = decide(given, LOST, holder(problem="full")).group
-    assert (after.stage, after.result.outcome, after.roster.needs_copy) == (CoordinatorState.REPLACING, None, True)
+    assert (after.stage, after.result.outcome, after.membership.needs_copy) == (CoordinatorState.REPLACING, None, True)
 
 
 @pytest.mark.parametrize(("calm_s", "shunned_s"), [(4000, 3600), (8000, 30)])
 def test_old_failures_of_holders_are_forgotten(calm_s: float, shunned_s: float) -> None:
     after = decide(COPIED.with_copy(failures=9, failed_at=NOW - calm_s), other=holder(problem="full")).group
-    assert after.roster.copy.failed == {"n1": NOW + shunned_s}
+    assert after.membership.copy.failed == {"n1": NOW + shunned_s}
 
 
 def test_ranks_from_a_copy_without_samples_count_as_uncompared() -> None:
