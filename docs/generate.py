@@ -65,17 +65,17 @@ def job_spec(model: type[SpecSection] = JobSpec, prefix: str = "") -> Blocks:
 
 
 def members(enum: type[Enum], word: str) -> Blocks:
-    """Yield a table for each group of members, from the comments above the groups and beside the members."""
+    """Yield a table for each group of members, from the comments above the groups and the members' docstrings."""
     listed = set()
     for group in inspect.getsource(enum).split("\n\n"):
-        found = re.findall(r'^    \w+ = "(\w+)"  # (.+)', group, re.MULTILINE)
+        found = re.findall(r'^    \w+ = "(\w+)"\n    """(.+?)"""', group, re.MULTILINE | re.DOTALL)
         listed |= {value for value, _ in found}
         yield from (f"### {title}" for title in re.findall(r"^    # (.+)", group, re.MULTILINE))
         warns = any(value in WARNINGS for value, _ in found)
         rows = [(f"`{value}`", prose(text), *[DOUBTS.get(WARNINGS.get(value), "")] * warns) for value, text in found]
         yield table([word, "meaning", *["warning"] * warns], rows)
     if missing := {member.value for member in enum} - listed:
-        raise ValueError(f"{enum.__name__}: explain {', '.join(sorted(missing))} in a comment on the same line")
+        raise ValueError(f"{enum.__name__}: explain {', '.join(sorted(missing))} in a docstring below the member")
 
 
 def requests() -> Blocks:

@@ -54,11 +54,15 @@ class Checkpoint:
 
     @_refuse_malformed()
     def __init__(self, files: StoredFiles, stage: int | None, rank: int | None) -> None:
-        self._files, self._rank = files, rank
-        self.job_id, self.step, self.world_size = files.manifest.job_id, files.manifest.step, files.manifest.world_size
+        self._files = files
+        self._rank = rank
+        self.job_id = files.manifest.job_id
+        self.step = files.manifest.step
+        self.world_size = files.manifest.world_size
         shared, owns = files.trees()
         by_rank = [unpack_stages(self.step, shared, own) for own in owns]
-        self.stages, self.stage = len(by_rank[0][0]), by_rank[0][1] + 1 if stage is None else stage
+        self.stages = len(by_rank[0][0])
+        self.stage = by_rank[0][1] + 1 if stage is None else stage
         if not 1 <= self.stage <= self.stages:
             raise StateError(f"stage: this checkpoint has stages 1 to {self.stages}, not {stage}")
         if rank is not None and not 0 <= rank < self.world_size:
@@ -81,7 +85,8 @@ class Checkpoint:
 
         "safetensors" writes the file ``path``, or PART.safetensors in it if it is a folder. "dcp" writes a folder for
         ``torch.distributed.checkpoint``, and needs PyTorch. "peft" writes a folder with the LoRA adapter, for ``from_pretrained``."""
-        target, tree = resolve_export_path(Path(path), part, format), self._named(part)
+        target = resolve_export_path(Path(path), part, format)
+        tree = self._named(part)
         export_tree(
             extract_lora_adapter(tree, self._saved[0].own.lora.get(part)) if format == "peft" else tree, self._files.read, target, format
         )
@@ -100,17 +105,20 @@ class Checkpoint:
             warnings.warn(f"NaN has ruined the checkpoint of step {self.step}. Use an earlier one", CheckpointWarning, stacklevel=1)
         joiner = ShardJoiner(self._rank, cache(self._files.digest))
         tree = joiner.part(part, self._saved)
-        if names := joiner.differing:
+        names = joiner.differing
+        if names:
             text = f"{len(names)} values of {part} differ between the ranks, such as {names[0] or part}"
             warnings.warn(f"{text}. You get those of the lowest rank. Set `rank` to choose one", CheckpointWarning, stacklevel=1)
-        if names := joiner.subclasses:
+        names = joiner.subclasses
+        if names:
             text = f"{len(names)} values of {part} were tensor subclasses, such as {names[0]}"
             warnings.warn(f"{text}. You get the plain tensors inside them", CheckpointWarning, stacklevel=1)
         return tree
 
     @_refuse_malformed()
     def _array(self, array: StoredArray) -> Any:
-        spec, data = array.spec, self._files.read(array)
+        spec = array.spec
+        data = self._files.read(array)
         if spec.kind == "torch" and find_spec("torch") is not None:
             return as_tensor(data, spec.dtype, spec.shape)
         try:

@@ -10,7 +10,8 @@ from enum import Enum
 __all__ = ["HAS_DIR_FD", "POSSESSIVE", "StrEnum", "call_after_fork"]
 
 HAS_DIR_FD = hasattr(os, "O_DIRECTORY")  # Windows cannot open a folder
-# After a quantifier, it saves the memory for backtracking. The pattern must match the same without it.
+# After a quantifier, it saves the memory for backtracking. The pattern must match the same without
+# it.
 POSSESSIVE = "+" if sys.version_info >= (3, 11) else ""
 
 if sys.version_info >= (3, 11):

@@ -65,9 +65,13 @@ class Batches:
         # A job that has shrunk drops the same last batch as with all its ranks.
         self._fewest = max(place.world_size, environment.full_world_size) if world_size is None else world_size
         self.length = _length(data)
-        self.batch_size, self.seed, self.shuffle = batch_size, seed, shuffle
+        self.batch_size = batch_size
+        self.seed = seed
+        self.shuffle = shuffle
         self._data = data
-        self._epoch, self._batch = 0, 0  # of the next batch to hand out
+        # Of the next batch to hand out.
+        self._epoch = 0
+        self._batch = 0
         self.feed: BatchTracker | None = None  # from run.restore on
         self._before_feed = 0  # batches of all epochs that precede the feed's first one
         self._read_by_thread = False  # before run.restore
@@ -214,7 +218,8 @@ class Batches:
             raise StateError(
                 f"data: cannot resume at sample {state['sample']}, in the middle of a batch of {self.batch_size}. Use the same batch_size"
             )
-        epoch, batch = state["epoch"], state["sample"] // self.batch_size
+        epoch = state["epoch"]
+        batch = state["sample"] // self.batch_size
         # Fewer ranks may have stopped before a last batch that is too small now.
         self._epoch, self._batch = (epoch, batch) if batch < len(self) else (epoch + 1, 0)
         self._before_feed = self._epoch * len(self) + self._batch - (self.feed.used() if self.feed else 0)
@@ -226,7 +231,8 @@ class Batches:
     def _advance(self) -> None:
         self._batch += 1
         if self._batch == len(self):
-            self._epoch, self._batch = self._epoch + 1, 0
+            self._epoch = self._epoch + 1
+            self._batch = 0
 
     def samples(self, epoch: int, number: int) -> Any:
         """Return the sample indices of this rank's part of a batch."""
@@ -265,6 +271,7 @@ def _pick(data: Any, samples: Any) -> Any:
 
         index = torch.from_numpy(samples)
         if not data.is_cpu and data.device.type == accelerator_type():
-            index = index.pin_memory().to(data.device, non_blocking=True)  # torch's own copy would wait for the device
+            # torch's own copy would wait for the device.
+            index = index.pin_memory().to(data.device, non_blocking=True)
         return data[index]
     return data[samples]

@@ -55,8 +55,11 @@ class Run:
 
     def __init__(self, environment: RankConfig, framework: FrameworkAdapter) -> None:
         place = environment.place
-        self.rank, self.world_size, self.local_rank = place.rank, place.world_size, place.local_rank
-        self.device, self.strategy = framework.device, framework.strategy
+        self.rank = place.rank
+        self.world_size = place.world_size
+        self.local_rank = place.local_rank
+        self.device = framework.device
+        self.strategy = framework.strategy
         self._session = RankSession(environment, framework)
         self._step_seconds = 0.0
 
@@ -76,8 +79,10 @@ class Run:
     @property
     def should_stop(self) -> bool:
         """True if the job is being stopped: leave the training loop. All ranks see it after the same step."""
-        stop, stage = self._session.stop, self._session.stage
-        is_delayed = stage.epoch_ends.delays_stop() and not stop.seen  # a script that has seen it may leave only between epochs
+        stop = self._session.stop
+        stage = self._session.stage
+        # A script that has seen it may leave only between epochs.
+        is_delayed = stage.epoch_ends.delays_stop() and not stop.seen
         is_delayed = is_delayed or (self._session.snapshots.is_repeating and not stop.seen)
         return not is_delayed and stop.requested and not stage.window.steps and stop.is_due(stage.job_steps)
 
@@ -123,12 +128,15 @@ class Run:
         path of a value that cannot be saved, or if no snapshot fits into memory. Raises ValueError for a metric that is not a number.
         """
         session = self._session
-        stage, snapshots, reporter = session.stage, session.snapshots, session.reporter
+        stage = session.stage
+        snapshots = session.snapshots
+        reporter = session.reporter
         fresh = stage.take_parts(values)
         if stage.step_ended is not None:
             self._step_seconds = time.perf_counter() - stage.step_ended
             snapshots.interval.observe_step(self._step_seconds)
-        if is_first := not stage.stepped:
+        is_first = not stage.stepped
+        if is_first:
             session.first_step()
         stage.count_step(fresh)
         if is_first:
@@ -172,7 +180,8 @@ class TrialRun(Run):
         generation = environment.place.generation
         self._pause_after = trial.pauses[generation] if generation < len(trial.pauses) else None
         self._has_paused = False
-        if not trial.fingerprints:  # seeding again after a restart would hide that the script sets no seed
+        # Seeding again after a restart would hide that the script sets no seed.
+        if not trial.fingerprints:
             prepare_comparison(trial, may_seed)
 
     @property
@@ -181,7 +190,9 @@ class TrialRun(Run):
         return self._trial.fp32
 
     def step(self, **values: Any) -> None:
-        if self._has_paused:  # the script ignores ``should_stop``, and fast steps could finish the trial within the grace period
+        # The script ignores ``should_stop``, and fast steps could finish the trial within the grace
+        # period.
+        if self._has_paused:
             os.kill(os.getpid(), signal.SIGKILL)
         stage = self._session.stage
         parts = stage.parts
@@ -194,7 +205,8 @@ class TrialRun(Run):
         if self._trial.fingerprints and step <= self._trial.last_step:
             self._log_fingerprints(step, metrics)
         if step >= self._trial.last_step:
-            raise SystemExit(0)  # the rest of the script might publish a model that is barely trained
+            # The rest of the script might publish a model that is barely trained.
+            raise SystemExit(0)
         if self._pause_after is not None and step >= self._pause_after and not stage.window.steps:
             self._wait_for_signal()
 
@@ -211,14 +223,16 @@ class TrialRun(Run):
         numbers = {name: float(value.item() if hasattr(value, "item") else value) for name, value in metrics.items()}
         folders = [os.environ[name] for name in ("KEEPSTEP_JOB_ID", "TMPDIR") if os.environ.get(name)]
         for line in format_fingerprints(step, fingerprint_state(trees, numbers, [*folders, os.getcwd()])):
-            os.write(2, line.encode())  # scripts replace sys.stderr, for example to silence all ranks but one
+            # Scripts replace sys.stderr, for example to silence all ranks but one.
+            os.write(2, line.encode())
 
     def _wait_for_signal(self) -> None:
         """Wait for SIGKILL or SIGTERM. All ranks wait after the same step, so they need not agree on where to stop."""
         self._session.save_last_step()
         with self.phase(RankPhase.EVAL):  # in the phase PAUSED, the coordinator would move the job
             self._session.stop.wait_for_request()
-        self._session.agreement.stop_at, self._has_paused = self.job_steps, True
+        self._session.agreement.stop_at = self.job_steps
+        self._has_paused = True
 
 
 def start(framework: str | None = None, strategy: str | None = None) -> Run:
@@ -243,7 +257,8 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool, adapter:
         _started._session.end_stage()
         return _started
     environment = read_environment()
-    if mismatch := claim_rank(environment):
+    mismatch = claim_rank(environment)
+    if mismatch:
         if mismatch is RIVAL:
             mark_secondary_training()
         step_down(mismatch)
@@ -301,11 +316,13 @@ _untested: set[str] = set()  # warnings that were given
 
 def current_or_start(framework: str, adapter: type[FrameworkAdapter] | None = None) -> Run:
     """Return this process's run, and start it unless the script has. For integrations with training loops."""
-    run = _started or _start(framework, None, may_seed=False, adapter=adapter)  # by now, the script has set its own seeds
+    # By now, the script has set its own seeds.
+    run = _started or _start(framework, None, may_seed=False, adapter=adapter)
     run._session.is_unasked = started_by_script is None
     if run._session.is_unasked and run._session.reporter.status_page:
         run._session.reporter.status_page.mark_unasked()
-    _warn_about_versions(run._session.environment)  # it may have imported the trainer after keepstep.start()
+    # It may have imported the trainer after keepstep.start().
+    _warn_about_versions(run._session.environment)
     return run
 
 

@@ -81,11 +81,13 @@ def _load(file: Path, staged: Engine) -> int:
         raise SettingsError(f"FILE: {file} is not a file; name one that `keepstep db backup` wrote")
     try:
         with backup_file(file.absolute(), "ro") as source, source.connect() as connection:
-            if (found := connection.execute(text("PRAGMA integrity_check(1)")).scalar()) != "ok":
+            found = connection.execute(text("PRAGMA integrity_check(1)")).scalar()
+            if found != "ok":
                 raise SettingsError(f"FILE: {file} is damaged ({found}); use another backup")
             copy_database(source, staged)
         schema.upgrade_schema(staged)
-        # Coordinators refuse a fence below the newest that they saw. That one is lost, but fences grow more slowly than milliseconds.
+        # Coordinators refuse a fence below the newest that they saw. That one is lost, but fences
+        # grow more slowly than milliseconds.
         return SqlLeases(staged).reset(at_least=int(time.time() * 1000))
     except (SQLAlchemyError, CommandError, Unavailable, schema.SchemaTooOldError) as error:
         raise SettingsError(f"FILE: cannot load {file} as a backup ({_cause(error)}); use one that `keepstep db backup` wrote") from error
@@ -125,7 +127,8 @@ def _temporary_file(beside: Path) -> Iterator[Path]:
     """Yield an empty, private file that can be renamed to ``beside``. Raises SettingsError."""
     try:
         with tempfile.TemporaryDirectory(prefix=f".{beside.name}.", dir=beside.parent) as folder:
-            (file := Path(folder, "partial.db").absolute()).touch(mode=0o600)
+            file = Path(folder, "partial.db").absolute()
+            file.touch(mode=0o600)
             yield file
     except OSError as error:
         raise SettingsError(f"cannot write {beside}: {error.strerror}") from error

@@ -107,7 +107,8 @@ class ControlPlane:
     reports: ReportService
     set_loop: ExperimentLoop
     targets: ReceiverService
-    cluster_problem: Callable[[], str | None] = lambda: None  # why this server is not connected to Ray; None: it is
+    # Why this server is not connected to Ray; None: it is.
+    cluster_problem: Callable[[], str | None] = lambda: None
     _leader_clock: RemoteClock = field(default_factory=RemoteClock)
 
     @property
@@ -198,7 +199,8 @@ def assemble_control_plane(
     places = build_storage_layout(storage)
     bundles = BundleStore(places.bundles, lambda: require_marker(store, storage))
     folder_of = places.folder_of
-    stored, costs = StoredCheckpoints(lambda: require_marker(store, storage)), costs or CostService(store, clock)
+    stored = StoredCheckpoints(lambda: require_marker(store, storage))
+    costs = costs or CostService(store, clock)
     inventory = InventoryUpdater(store, stored, folder_of)
     unix_users = ProjectUsers(store, places, uids, isolate_admins)
     references = DataReferences(store, places)
@@ -303,7 +305,8 @@ def run_control_plane(
     if problem is not None:
         raise SettingsError(f"storage: {problem}")
     restrict_storage(settings.storage)
-    clock, place = SteadyClock(), cluster_name(settings)
+    clock = SteadyClock()
+    place = cluster_name(settings)
     with ExitStack() as stack:
         sole = stack.enter_context(lock_sqlite_file(settings.database_url))
         if role is ServerRole.UP:

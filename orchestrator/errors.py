@@ -40,7 +40,9 @@ class RefusedError(Exception):
 
     def __init__(self, code: str, message: str, field: str | None = None) -> None:
         super().__init__(message if field is None else f"{field}: {message}")
-        self.code, self.message, self.field = code, message, field
+        self.code = code
+        self.message = message
+        self.field = field
 
 
 class BadCursorError(ValueError):

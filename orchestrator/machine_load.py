@@ -9,5 +9,6 @@ BUSY = 2.0  # load average of the last minute, per core
 
 def describe_overload() -> str | None:
     """Return a clause that says how busy this machine is; None: it is not."""
-    cores, load = len(os.sched_getaffinity(0)), os.getloadavg()[0]
+    cores = len(os.sched_getaffinity(0))
+    load = os.getloadavg()[0]
     return f"this machine is busy (load {load:.0f} on {cores} cores)" if load >= BUSY * cores else None

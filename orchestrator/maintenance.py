@@ -85,7 +85,8 @@ def read_accounts(settings: ServerSettings) -> tuple[list[Project], list[UserRec
     from orchestrator.adapters.db.repositories.accounts import SqlAccounts
     from orchestrator.adapters.db.repositories.projects import SqlProjects
 
-    if (found := missing_revisions(settings)) is None or found[0]:
+    found = missing_revisions(settings)
+    if found is None or found[0]:
         return [], []
     with open_database(settings.database_url) as engine:
         return list(SqlProjects(engine).all().values()), SqlAccounts(engine).users()
@@ -96,7 +97,8 @@ def list_workers(settings: ServerSettings) -> list[NodeRecord]:
     from orchestrator.adapters.db.repositories.nodes import SqlNodes
     from orchestrator.core.nodes.observation import is_forgotten
 
-    if (found := missing_revisions(settings)) is None or found[0]:
+    found = missing_revisions(settings)
+    if found is None or found[0]:
         return []
     with open_database(settings.database_url) as engine:
         return [record for record in SqlNodes(engine).records().values() if record.seen.cpus > 0 and not is_forgotten(record, time.time())]
@@ -174,7 +176,8 @@ def end_cluster(settings: ServerSettings, save: bool = True, say: Callable[[str]
     alive = embedded_cluster.find_cluster(settings.state_dir) is not None
     if not alive and not embedded_cluster.stop_cluster(settings.state_dir, keep_snapshots=save):
         return False, []
-    lease, jobs = None, list[Job]()
+    lease = None
+    jobs = list[Job]()
     with open_database(settings.database_url) as engine:
         leases = SqlLeases(engine)
         try:
@@ -221,13 +224,15 @@ def replace_old_cluster(settings: ServerSettings, say: Callable[[str], None]) ->
     from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
     from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
 
-    if (joined_at := saved_options.load_host(settings.state_dir)) not in ("", settings.cluster_host):
+    joined_at = saved_options.load_host(settings.state_dir)
+    if joined_at not in ("", settings.cluster_host):
         raise SettingsError(
             f"host: other machines join this cluster at {joined_at}, and {settings.host} may cut them off; "
             f"use `--host {joined_at}`, or first run `keepstep down`"
         )
     address = resolve_host(settings.cluster_host) if settings.cluster_host else ""
-    if (cluster := embedded_cluster.find_cluster(settings.state_dir)) is None:
+    cluster = embedded_cluster.find_cluster(settings.state_dir)
+    if cluster is None:
         return
     if cluster.version != cluster_record.own_version():
         save_and_end_cluster(settings, "runs another version of KeepStep", say, "`keepstep down` of the old version")
@@ -239,7 +244,8 @@ def save_and_end_cluster(settings: ServerSettings, why: str, say: Callable[[str]
     """End the running embedded cluster, but only if all its jobs have saved their state. Raises SettingsError, Unavailable."""
     log.warning("the built-in cluster %s; its jobs save their state and continue in a new one", why)
     with open_database(settings.database_url) as engine:
-        if (problem := _save_all(settings, engine, say)[1]) is not None:
+        problem = _save_all(settings, engine, say)[1]
+        if problem is not None:
             remedy = f"try again, use {other_way}, or accept lost steps with `keepstep down --force`"
             raise SettingsError(f"the built-in cluster {why}, and its jobs are not saved: {problem}; {remedy}")
     end_cluster(settings, say=say)
@@ -260,11 +266,14 @@ def _save_all(settings: ServerSettings, engine: Engine, say: Callable[[str], Non
     from orchestrator.adapters.db.repositories.leases import SqlLeases
     from orchestrator.adapters.db.store import SqlStore
 
-    leases, store = SqlLeases(engine), SqlStore(engine)
-    if is_foreign_lease(known := leases.lease(), cluster_name(settings)):
+    leases = SqlLeases(engine)
+    store = SqlStore(engine)
+    known = leases.lease()
+    if is_foreign_lease(known, cluster_name(settings)):
         raise SettingsError(f"ray_address: the jobs of this database run in {known.cluster}; set KEEPSTEP_RAY_ADDRESS as for the server")
     time.sleep(LEASE_S * (known.holder is not None))  # a living holder renews it meanwhile
-    if (lease := leases.take(known, "keepstep down", cluster_name(settings))) is None:
+    lease = leases.take(known, "keepstep down", cluster_name(settings))
+    if lease is None:
         raise SettingsError(f"the server {known.holder} would start the jobs again; stop all servers and reconcilers first")
     try:
         problem = _stop_jobs(settings, store, lease.fence, True, say)
@@ -275,7 +284,8 @@ def _save_all(settings: ServerSettings, engine: Engine, say: Callable[[str], Non
 
 def _take_down(settings: ServerSettings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]) -> list[Job]:
     """Stop running jobs and mark them as taken down, so that the next server does not blame their nodes. Return these jobs."""
-    if (problem := _stop_jobs(settings, store, fence, save, say)) is not None:
+    problem = _stop_jobs(settings, store, fence, save, say)
+    if problem is not None:
         log.warning("%s; after the next `keepstep up`, unfinished jobs continue from their newest checkpoints", problem)
     return cluster_shutdown.mark_taken_down(store, fence, SteadyClock())
 
@@ -286,7 +296,8 @@ def _stop_jobs(settings: ServerSettings, store: SqlStore, fence: int, save: bool
     from orchestrator.adapters.ray.connection import RayCluster
     from orchestrator.adapters.ray.existing_cluster import ExistingCluster
 
-    if not (running := len(cluster_shutdown.list_live_jobs(store)[0])):  # connecting to the cluster takes seconds
+    running = len(cluster_shutdown.list_live_jobs(store)[0])
+    if not running:  # connecting to the cluster takes seconds
         return None
     if save:
         say(f"saving {running} running job{'s' * (running > 1)} ... To skip that, press Ctrl-C and run `keepstep down --force`")

@@ -25,7 +25,8 @@ class ClusterNetwork:
 def load_network(state_dir: Path) -> ClusterNetwork | None:
     """Return None if the cluster was never open to other machines. Raises SettingsError."""
     path = state_dir / NETWORK_FILE
-    if not (text := _read(path)):
+    text = _read(path)
+    if not text:
         return None
     try:
         return ClusterNetwork(**json.loads(text))
@@ -44,7 +45,8 @@ def load_host(state_dir: Path) -> str:
 
 
 def forget_host(state_dir: Path) -> None:
-    if (network := load_network(state_dir)) and network.host:
+    network = load_network(state_dir)
+    if network and network.host:
         save_network(state_dir, replace(network, host=""))
 
 
@@ -60,5 +62,6 @@ def save_storage(state_dir: Path, url: str) -> None:
 def _read(path: Path) -> str:
     try:
         return path.read_text()
-    except (FileNotFoundError, NotADirectoryError, PermissionError):  # ``prepare_state_dir`` explains an unusable folder
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        # ``prepare_state_dir`` explains an unusable folder.
         return ""

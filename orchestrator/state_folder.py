@@ -17,11 +17,13 @@ def prepare_state_dir(folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         if not os.access(folder, os.W_OK | os.X_OK):
             raise PermissionError(13, "no write permission")
-        if is_own(folder.resolve()) and not any(folder.iterdir()):  # a folder with files, such as /srv, may serve other users
+        # A folder with files, such as /srv, may serve other users.
+        if is_own(folder.resolve()) and not any(folder.iterdir()):
             folder.chmod(0o700)
     except OSError as error:
         raise SettingsError(f"state folder {folder} cannot be used ({error.strerror}); choose another with --state-dir") from error
-    if (problem := access_problem(folder)) is not None:
+    problem = access_problem(folder)
+    if problem is not None:
         raise SettingsError(f"state folder {'; '.join(problem)}")
 
 

@@ -25,7 +25,8 @@ from workers.files.script_files import format_file_names
 from workers.storage.folders import local_path, open_folder
 
 FSTAB = Path("/etc/fstab")
-UNCONFIRMED = b"copied\n"  # in the new marker while the old one exists. An empty one means that the user has moved the files
+# In the new marker while the old one exists. An empty one means that the user has moved the files.
+UNCONFIRMED = b"copied\n"
 
 
 def adopt_storage(settings: ServerSettings, store: SqlStore, say: Callable[[str], None]) -> None:
@@ -41,7 +42,8 @@ def adopt_storage(settings: ServerSettings, store: SqlStore, say: Callable[[str]
 
 def _require_mounted(url: str) -> None:
     """Refuse a bare mount point. A new storage has no marker yet that would show it."""
-    if (target := local_path(url)) is None or not os.access(FSTAB, os.R_OK):
+    target = local_path(url)
+    if target is None or not os.access(FSTAB, os.R_OK):
         return
     rows = (line.partition("#")[0].split() for line in FSTAB.read_text(errors="replace").splitlines())
     planned = {Path(row[1].replace(r"\040", " ")) for row in rows if len(row) > 1}
@@ -51,7 +53,8 @@ def _require_mounted(url: str) -> None:
 
 
 def _leaves_default(settings: ServerSettings, store: SqlStore) -> bool:
-    old, installation = settings.default_storage, store.installation()
+    old = settings.default_storage
+    installation = store.installation()
     if settings.storage == old or store.storage() != old or not Path(old, MARKS, installation).exists():
         return False
     try:
@@ -61,12 +64,15 @@ def _leaves_default(settings: ServerSettings, store: SqlStore) -> bool:
 
 
 def _move(settings: ServerSettings, installation: str, say: Callable[[str], None]) -> None:
-    old, url = Path(settings.default_storage), settings.storage
-    if (target := local_path(url)) is not None and target.resolve().is_relative_to(old.resolve()):
+    old = Path(settings.default_storage)
+    url = settings.storage
+    target = local_path(url)
+    if target is not None and target.resolve().is_relative_to(old.resolve()):
         raise SettingsError(f"storage: {url} is inside the present storage; choose a folder outside of {old}")
     if embedded_cluster.find_cluster(settings.state_dir) is not None:
         save_and_end_cluster(settings, "must restart to change its storage", say)
-    embedded_cluster.stop_cluster(settings.state_dir, keep_snapshots=True)  # the ranks of a lost cluster may still write
+    # The ranks of a lost cluster may still write.
+    embedded_cluster.stop_cluster(settings.state_dir, keep_snapshots=True)
     say(f"copying the files of your jobs to {url} ...")
     markers = open_folder(url).child(MARKS)
     try:
@@ -81,9 +87,11 @@ def _move(settings: ServerSettings, installation: str, say: Callable[[str], None
 
 def _advise_on_old(old: Path, store: SqlStore) -> str:
     reasons = []
-    if left := {entry.name for entry in old.iterdir()}.difference(FOLDERS):
+    left = {entry.name for entry in old.iterdir()}.difference(FOLDERS)
+    if left:
         reasons.append(f"KeepStep has not copied {format_file_names(left)}")
-    if jobs := [job.id for job in store.open_jobs()[0] if any(str(path) in job.spec.model_dump_json() for path in (old, old.resolve()))]:
+    jobs = [job.id for job in store.open_jobs()[0] if any(str(path) in job.spec.model_dump_json() for path in (old, old.resolve()))]
+    if jobs:
         reasons.append(f"it is named in the spec of {format_file_names(jobs)}")
     if reasons:
         return f"Don't delete {old}: {', and '.join(reasons)}"

@@ -114,7 +114,8 @@ def _gpu_problem() -> str | None:
     done = subprocess.run([sys.executable, "-P", "-c", count], capture_output=True, text=True, check=False)
     if done.returncode != 0:
         return f"PyTorch cannot count the GPUs: {done.stderr[-2000:]}"
-    if (found := int(done.stdout.split()[-1])) < NODES:
+    found = int(done.stdout.split()[-1])
+    if found < NODES:
         return f"--gpus needs {NODES} GPUs, but PyTorch can use {found}. Check the driver and the build of PyTorch, or leave out --gpus"
     return None
 
@@ -162,8 +163,12 @@ class _DemoTraining:
     """Runs the example and shows its progress. Kills rank 1 when step ``kill_at`` is done, if given."""
 
     def __init__(self, client: Client, console: Console, name: str, gpus: bool, steps: int, kill_at: int | None) -> None:
-        self._client, self._console, self._name, self._kill_at = client, console, name, kill_at
-        self._gpus, self._total = gpus, steps
+        self._client = client
+        self._console = console
+        self._name = name
+        self._kill_at = kill_at
+        self._gpus = gpus
+        self._total = steps
         self._job = ""
         self._steps: list[int] = []
         self._killed = self._recovery_shown = False
@@ -213,7 +218,8 @@ class _DemoTraining:
             self._show_recovery()
 
     def _read_result(self, text: str) -> None:
-        if found := WEIGHTS_LINE.search(text):
+        found = WEIGHTS_LINE.search(text)
+        if found:
             self._weights = found[1]
         else:
             self._written.append(text)
@@ -230,7 +236,8 @@ class _DemoTraining:
             if incident["recovery_seconds"] is not None and incident["verification"]:
                 self._recovery_shown = True
                 phases = ", ".join(f"{name} {ms:.0f}" for name, ms in incident["phases_ms"].items())
-                seconds, again = incident["recovery_seconds"], _format_steps(incident["lost_steps"])
+                seconds = incident["recovery_seconds"]
+                again = _format_steps(incident["lost_steps"])
                 self._console.print(
                     f"[bold]4.[/] [green]recovered in {seconds:.2f} s[/], {again} lost, "
                     f"state from {incident['restored_from']}\n   {escape_markup(incident['message'])}\n   phases in ms: {phases}"

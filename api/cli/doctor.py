@@ -80,7 +80,8 @@ def _check_state_folder(settings: ServerSettings) -> str:
     folder = settings.state_dir
     if not folder.exists():
         return f"{folder} does not exist yet; `keepstep up` creates it"
-    if (problem := state_folder.access_problem(folder)) is not None:
+    problem = state_folder.access_problem(folder)
+    if problem is not None:
         raise AdmissionError(*problem)
     _check_not_replaceable(folder)
     if not os.access(folder, os.W_OK | os.X_OK):
@@ -88,13 +89,15 @@ def _check_state_folder(settings: ServerSettings) -> str:
     token = folder / TOKEN_FILE
     if _is_open_to_others(token):
         raise AdmissionError(f"other users can read {token}", f"run `chmod 600 {token}`; for a new token, delete it and restart the server")
-    if opened := sorted(str(file) for file in folder.iterdir() if file.is_file() and _is_open_to_others(file)):
+    opened = sorted(str(file) for file in folder.iterdir() if file.is_file() and _is_open_to_others(file))
+    if opened:
         raise AdmissionError(f"other users can read {', '.join(opened)}", f"run `chmod 600 {' '.join(opened)}`")
     return str(folder)
 
 
 def _check_not_replaceable(folder: Path) -> None:
-    if (above := find_unsafe_parent(folder)) is not None:
+    above = find_unsafe_parent(folder)
+    if above is not None:
         raise AdmissionError(f"every user of this machine can replace {folder}", f"run `chmod +t {above}`")
 
 
@@ -139,7 +142,8 @@ def _check_cluster(settings: ServerSettings) -> str:
         cluster = embedded_cluster.find_cluster(settings.state_dir)
         if cluster is None:
             return "no embedded cluster is running; `keepstep up` starts one"
-        if opened := [str(folder) for folder in cluster_record.cluster_folders(cluster) if folder.exists() and is_accessible(folder)]:
+        opened = [str(folder) for folder in cluster_record.cluster_folders(cluster) if folder.exists() and is_accessible(folder)]
+        if opened:
             raise AdmissionError(f"other users can open {', '.join(opened)}", f"run `chmod 700 {' '.join(opened)}`")
         if cluster.host:
             return f"embedded, open to other machines at {cluster.address}"
@@ -166,12 +170,15 @@ def _compare_versions(address: str) -> str:
 def _check_storage(settings: ServerSettings) -> str:
     if "://" not in settings.storage and not Path(settings.storage).exists():
         return f"{settings.storage} does not exist yet; `keepstep up` creates it"
-    if (problem := access.find_access_problem(settings.storage)) is not None:
+    problem = access.find_access_problem(settings.storage)
+    if problem is not None:
         raise AdmissionError(*problem)
-    if (local := local_path(settings.storage)) is not None:
+    local = local_path(settings.storage)
+    if local is not None:
         _check_not_replaceable(local)
     folder = open_folder(settings.storage)
-    name, content = f".doctor-{secrets.token_hex(4)}", secrets.token_bytes(4096)
+    name = f".doctor-{secrets.token_hex(4)}"
+    content = secrets.token_bytes(4096)
     began = time.perf_counter()
     try:
         folder.write(name, [content])
@@ -201,16 +208,19 @@ def _check_isolation(settings: ServerSettings) -> str:
         projects, users = maintenance.read_accounts(settings)
     except Unavailable:
         return "unknown until the database answers"
-    if gaps := isolation_gaps(projects, users, inspect_isolation(settings.storage)):
+    gaps = isolation_gaps(projects, users, inspect_isolation(settings.storage))
+    if gaps:
         raise AdmissionError(". ".join(gaps), "see “Keep jobs apart” in the guide “Share a cluster”")
     shared = projects if settings.isolate_admins else shared_projects(projects, users)
     names = [project.name for project in projects if project.unix_user or project in shared]
     if not names:
         return "only admins can run jobs"
-    if settings.ray_address is None:  # else other machines run them, and each job says what is missing there
+    # Else other machines run them, and each job says what is missing there.
+    if settings.ray_address is None:
         if os.geteuid() != 0:
             raise AdmissionError("the built-in cluster cannot switch to the Unix users of projects", "run `keepstep up` as root")
-        if (problem := memory_limits.find_cgroup_problem()) is not None:
+        problem = memory_limits.find_cgroup_problem()
+        if problem is not None:
             raise AdmissionError(f"memory_gb is not enforced: {problem}", "let this process create cgroups")
     elif tls.lacks_tls(settings.ray_address):
         raise AdmissionError(f"Ray does not use TLS, so jobs of these projects will fail: {', '.join(names)}", TURN_ON_TLS)

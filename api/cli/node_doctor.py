@@ -41,7 +41,8 @@ def examine_nodes(settings: ServerSettings) -> list[Finding]:
             found = survey_nodes(settings.ray_address, {}, settings.storage)
         elif (cluster := embedded_cluster.find_cluster(settings.state_dir)) is not None:
             found = survey_nodes(cluster.address, cluster.ray_variables, settings.storage)
-            found = [(name, finding) for name, finding in found if name != HEAD or not finding.ok]  # its machine is listed as a node
+            # Its machine is listed as a node.
+            found = [(name, finding) for name, finding in found if name != HEAD or not finding.ok]
         else:
             return []
         absent = find_absent_nodes(settings, {name for name, _ in found})
@@ -71,7 +72,8 @@ def group_findings(found: Iterable[tuple[str, Finding]]) -> list[Finding]:
 
 
 def _as_row(group: Sequence[tuple[str, Finding]]) -> NodesFinding:
-    names, first = tuple(dict.fromkeys(name for name, _ in group)), group[0][1]
+    names = tuple(dict.fromkeys(name for name, _ in group))
+    first = group[0][1]
     listed = format_names(names)
     example = "" if all(finding == first for _, finding in group) else f". On {names[0]}"
     return NodesFinding(f"node {first.name}", first.ok, f"{listed}{example}: {first.detail}", first.remedy, names)

@@ -47,7 +47,9 @@ class NodeSupervisor:
     """``environment``: the node's. ``joined`` gets the head's address each time that the node has joined."""
 
     def __init__(self, order: NodeStartOptions, environment: Mapping[str, str], joined: Callable[[str], None] | None = None) -> None:
-        self._order, self._environment, self._joined = order, environment, joined
+        self._order = order
+        self._environment = environment
+        self._joined = joined
         self._child: subprocess.Popen[bytes] | None = None
         self._is_stopping = False
         self._is_joined = False  # the latest child
@@ -57,7 +59,8 @@ class NodeSupervisor:
         """Run until SIGINT or SIGTERM. Raises Unavailable if the head answers but the first start fails, as with a wrong option."""
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, self._stop)
-        has_ever_joined, pause_s = False, KNOCK_INTERVAL_S
+        has_ever_joined = False
+        pause_s = KNOCK_INTERVAL_S
         while self._wait_for_head():
             problem = self._run_child()
             if self._is_stopping:
@@ -66,7 +69,8 @@ class NodeSupervisor:
             if not has_ever_joined and self._knock() is None:
                 raise Unavailable(problem)
             if self._is_joined:
-                self._last_remark, pause_s = "", KNOCK_INTERVAL_S
+                self._last_remark = ""
+                pause_s = KNOCK_INTERVAL_S
                 self._remark(f"this machine has lost the cluster, and rejoins by itself ({problem})")
             else:
                 pause_s = min(2 * pause_s, MAX_PAUSE_S)
@@ -76,7 +80,8 @@ class NodeSupervisor:
     def _stop(self, number: int, _frame: object) -> None:
         self._is_stopping = True
         if self._child is not None:
-            self._child.send_signal(number if self._is_joined else signal.SIGTERM)  # during imports, SIGINT would print a traceback
+            # During imports, SIGINT would print a traceback.
+            self._child.send_signal(number if self._is_joined else signal.SIGTERM)
 
     def _wait_for_head(self) -> bool:
         """Return False if a signal came first."""
@@ -96,7 +101,8 @@ class NodeSupervisor:
 
     def _run_child(self) -> str:
         """Run the node once, and return why it has ended."""
-        self._is_joined, problem = False, ""
+        self._is_joined = False
+        problem = ""
         ours, theirs = os.pipe()
         command = [sys.executable, "-P", "-m", __name__, self._order.model_dump_json(), str(theirs), str(os.getpid())]
         # In its own session, or Ctrl-C would also reach Ray's processes.

@@ -62,7 +62,8 @@ def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
         os.environ.pop(f"KEEPSTEP_{name}", None)
     command = [*KEEPSTEP, "up", *options, "--port", "0", "--json", "--state-dir", str(folder)]
     with (folder / "up.log").open("w+") as log:
-        # In its own session, so that Ctrl-C reaches only this process, which then shuts down in order.
+        # In its own session, so that Ctrl-C reaches only this process, which then shuts down in
+        # order.
         up = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True)
         try:
             assert up.stdout is not None
@@ -79,7 +80,8 @@ def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
 
 def _stop(up: subprocess.Popen[str], folder: Path) -> None:
     signal.alarm(0)
-    before = [signal.signal(number, signal.SIG_IGN) for number in STOP_SIGNALS]  # finish the shutdown
+    # Finish the shutdown.
+    before = [signal.signal(number, signal.SIG_IGN) for number in STOP_SIGNALS]
     try:
         up.terminate()  # first, because `keepstep down` refuses while a server is starting
         with suppress(subprocess.TimeoutExpired):

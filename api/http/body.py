@@ -31,12 +31,16 @@ from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.value_types import SUBMITTED
 
 MAX_JSON = 1024 * 1024  # bytes
-MAX_ENTRIES = 5000  # in all lists and mappings of a body together; the largest valid job spec has half as many
+# In all lists and mappings of a body together; the largest valid job spec has half as many.
+MAX_ENTRIES = 5000
 LARGE = 16 * 1024  # bytes; larger bodies are parsed in a thread
-STALLED_S, STALLED_BYTES = 30.0, 16 * 1024  # a client that sends fewer bytes in this time has stalled
+# A client that sends fewer bytes in this time has stalled.
+STALLED_S = 30.0
+STALLED_BYTES = 16 * 1024
 MULTIPART = "multipart/form-data"
 MAX_PARTS = 10  # text fields of a multipart form
-CHARSETS = (b"utf-8", b"utf8", b"us-ascii", b"iso-8859-1")  # Starlette would use any codec, and punycode takes quadratic time
+# Starlette would use any codec, and punycode takes quadratic time.
+CHARSETS = (b"utf-8", b"utf8", b"us-ascii", b"iso-8859-1")
 Model = TypeVar("Model", bound=BaseModel)
 
 
@@ -61,11 +65,13 @@ def validate_body(model: type[Model], body: bytes | bytearray) -> Model:
         raise validation_error([FieldProblem(field="", message=message)])
     try:
         made = model.model_validate_json(body, context=SUBMITTED)
-        if model is JobSpec and (written := load_json(body)) != json.loads(body):  # pydantic has read 3.10 as 3.1
+        # pydantic has read 3.10 as 3.1.
+        if model is JobSpec and (written := load_json(body)) != json.loads(body):
             made = model.model_validate_json(json.dumps(written), context=SUBMITTED)
     except ValidationError as error:
         raise validation_error(_list_problems(error, model)) from error
-    if names := list(find_duplicate_keys(json.loads(body, object_pairs_hook=KeyValuePairs))):
+    names = list(find_duplicate_keys(json.loads(body, object_pairs_hook=KeyValuePairs)))
+    if names:
         raise validation_error([FieldProblem(field=name, message=TWICE) for name in names])
     return made
 
@@ -88,7 +94,8 @@ def request_body(model: type[BaseModel], required: bool = True) -> dict[str, Any
 async def stream_body(request: Request) -> AsyncIterator[bytes]:
     """Yield the body as it arrives. Raises ApiProblem 408 if the client stalls."""
     chunks = aiter(request.stream())
-    waited_s, came = 0.0, 0
+    waited_s = 0.0
+    came = 0
     while True:
         began = time.monotonic()
         try:
@@ -99,9 +106,11 @@ async def stream_body(request: Request) -> AsyncIterator[bytes]:
             raise HttpError(408, "upload_stalled", detail) from error
         if chunk is None:
             return
-        waited_s, came = waited_s + time.monotonic() - began, came + len(chunk)
+        waited_s = waited_s + time.monotonic() - began
+        came = came + len(chunk)
         if came >= STALLED_BYTES:
-            waited_s, came = 0.0, 0
+            waited_s = 0.0
+            came = 0
         yield chunk
 
 

@@ -28,10 +28,16 @@ UNREAD_S = 600  # for a client that reads nothing; someone may read a log in a p
 HEAD_BYTES = 64 * 1024  # of a request without its body
 HEAD_PARTS = 200  # header lines and query parameters; each costs time before the token is checked
 HEAD_END = re.compile(rb"\n\r?\n")
-READ_BYTES, BODY_BYTES = 1024, 64 * 1024  # per read, without and with the token: a body in tiny chunks is slow to parse
-LOGIN, LOGIN_BYTES = "/login", 4096  # the only body that is read without the token
+# Per read, without and with the token: a body in tiny chunks is slow to parse.
+READ_BYTES = 1024
+BODY_BYTES = 64 * 1024
+# The only body that is read without the token.
+LOGIN = "/login"
+LOGIN_BYTES = 4096
 MOST = 1000
-AT_ONCE = 32  # new connections per event loop pass; with more, the first would be closed before their requests are read
+# New connections per event loop pass; with more, the first would be closed before their requests
+# are read.
+AT_ONCE = 32
 QUEUE = 2048  # connections that wait in the kernel
 TASK = "keepstep.task"  # key in the state of a request with the token: the task that answers it
 IS_ADMIN = "keepstep.is_admin"  # key in the same state
@@ -42,7 +48,8 @@ def build_uvicorn_config(app: ASGIApp, **options: Any) -> uvicorn.Config:
 
     WebSockets are off, because they would escape the limits of ``ClientConnection``."""
     options.setdefault("http", ClientConnection)
-    has_proxy = bool(os.environ.get("FORWARDED_ALLOW_IPS"))  # by default, uvicorn believes every local client, also a job
+    # By default, uvicorn believes every local client, also a job.
+    has_proxy = bool(os.environ.get("FORWARDED_ALLOW_IPS"))
     return uvicorn.Config(
         app,
         ws="none",
@@ -80,7 +87,8 @@ def connection_limit() -> int:
 class ClientConnection(H11Protocol):
     """One connection of a client."""
 
-    below_tls: asyncio.Transport | None = None  # the TCP transport; that of TLS stops working if it is closed twice
+    # The TCP transport; that of TLS stops working if it is closed twice.
+    below_tls: asyncio.Transport | None = None
     _since = 0.0  # when the server began to wait for the current request
     _patience: asyncio.TimerHandle | None = None
     _parts = 0  # header lines and parameters of the current request so far
@@ -94,7 +102,8 @@ class ClientConnection(H11Protocol):
         super().connection_made(transport)
         transport.max_size = READ_BYTES  # type: ignore[attr-defined]
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * UNREAD_S)
-        transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or a small body waits 40 ms for an ACK
+        # Or a small body waits 40 ms for an ACK.
+        transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._wait(REQUEST_S)
         if len(self.connections) > connection_limit():
             self._make_room()
@@ -103,7 +112,8 @@ class ClientConnection(H11Protocol):
         if self._patience is not None:
             self._patience.cancel()
         super().connection_lost(exc)
-        if self._has_token() and self.cycle.disconnected:  # otherwise abandoned work would delay other requests
+        # Otherwise abandoned work would delay other requests.
+        if self._has_token() and self.cycle.disconnected:
             self.scope["state"][TASK].cancel()
 
     def data_received(self, data: bytes) -> None:
@@ -154,7 +164,9 @@ class ClientConnection(H11Protocol):
     def _wait(self, limit_s: float) -> None:
         if self._patience is not None:
             self._patience.cancel()
-        self._since, self._parts, self._end = self.loop.time(), 0, b""
+        self._since = self.loop.time()
+        self._parts = 0
+        self._end = b""
         self._patience = self.loop.call_later(limit_s, self._give_up)
 
     def _give_up(self) -> None:

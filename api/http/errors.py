@@ -60,13 +60,17 @@ class HttpError(Exception):
 
     def __init__(self, status: int, code: str, detail: str, errors: Sequence[FieldProblem] = ()) -> None:
         super().__init__(detail)
-        self.status, self.code, self.detail, self.errors = status, code, detail, list(errors)
+        self.status = status
+        self.code = code
+        self.detail = detail
+        self.errors = list(errors)
 
 
 def validation_error(errors: Sequence[FieldProblem]) -> HttpError:
     """Return a 422 error that lists the first MAX_PROBLEMS bad fields."""
     names = ", ".join(error["field"] or "the body" for error in errors[:NAMED])
-    too_many, others = len(errors) > MAX_PROBLEMS, min(len(errors), MAX_PROBLEMS) - NAMED
+    too_many = len(errors) > MAX_PROBLEMS
+    others = min(len(errors), MAX_PROBLEMS) - NAMED
     more = f" and {'more than ' * too_many}{others} others" if others > 0 else ""
     return HttpError(422, "invalid_input", f"not accepted: {names}{more}", errors[:MAX_PROBLEMS])
 

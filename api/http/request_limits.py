@@ -14,7 +14,9 @@ from api.http.errors import HttpError
 from orchestrator.errors import Unavailable
 from orchestrator.principal import Principal
 
-USERS_SHARE = 0.75  # of all connections; the rest is for health checks, admins, and requests whose token is not checked yet
+# Of all connections; the rest is for health checks, admins, and requests whose token is not checked
+# yet.
+USERS_SHARE = 0.75
 MAX_REFUSALS = 100  # of one user and action in each window
 WINDOW_S = 60.0
 USER_MEMORY = 256 << 20  # bytes; twice the largest body

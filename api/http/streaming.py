@@ -18,7 +18,8 @@ from orchestrator.errors import Unavailable
 
 _log = logging.getLogger(__name__)
 EVENTS = "text/event-stream"
-ALIVE_S = 15.0  # after this much silence, send a comment so that proxies and clients keep the connection
+# After this much silence, send a comment so that proxies and clients keep the connection.
+ALIVE_S = 15.0
 WAITING = ": waiting\n\n"
 
 
@@ -29,7 +30,8 @@ class GuardedStreamResponse(StreamingResponse):
 
     async def stream_response(self, send: Send) -> None:
         try:
-            async with aclosing(self.body_iterator):  # close it at once if the client disconnects; the garbage collector may take minutes
+            # Close it at once if the client disconnects; the garbage collector may take minutes.
+            async with aclosing(self.body_iterator):
                 await super().stream_response(send)
         except (Unavailable, OSError) as error:
             if self.media_type == EVENTS:

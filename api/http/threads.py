@@ -88,7 +88,8 @@ class RequestPool:
                 raise Unavailable(f"server: it was busy with other requests of this kind for {ANSWER_S:g} s")
             return await waiting
         finally:
-            waiting.cancel()  # and with it ``future``; asyncio would log an error that nothing retrieves
+            # And with it ``future``; asyncio would log an error that nothing retrieves.
+            waiting.cancel()
 
     def _run(self, call: Callable[[], T]) -> T:
         """Run ``call``. As a method, this keeps the pool alive while a call hangs. Otherwise the next request would create new threads."""
@@ -106,7 +107,8 @@ def _in_threads(endpoint: Callable[..., T]) -> Callable[..., Awaitable[T | Respo
     usual, long = RequestPool(endpoint.__name__), RequestPool(f"{endpoint.__name__}-long", 1)
 
     def call(**arguments: Any) -> T | Response:
-        answer = endpoint(**arguments)  # serialize pages here, because FastAPI would do it in the event loop
+        # Serialize pages here, because FastAPI would do it in the event loop.
+        answer = endpoint(**arguments)
         return Response(answer.model_dump_json(by_alias=True), media_type="application/json") if isinstance(answer, Page) else answer
 
     @wraps(endpoint)
@@ -122,14 +124,17 @@ def _close(items: Generator[object]) -> None:
         items.close()
 
 
-BODIES = RequestPool("bodies", 1, "server")  # parsing is pure computation, so a second thread would not help
+# Parsing is pure computation, so a second thread would not help.
+BODIES = RequestPool("bodies", 1, "server")
 BUNDLES = RequestPool("bundles")
 STREAMS = RequestPool("streams")  # for following logs and events
 UPLOADS = RequestPool("uploads", 2)  # few, because checking a bundle keeps a core busy for seconds
 DOWNLOADS = RequestPool("downloads")
 _LOGS = WeakValueDictionary[str | None, RequestPool]()
 _METRICS = WeakValueDictionary[str | None, RequestPool]()
-LOG_THREADS = 2  # formatting keeps a core busy: with 4 threads, other requests took twice as long, and logs arrived later too
+# Formatting keeps a core busy: with 4 threads, other requests took twice as long, and logs arrived
+# later too.
+LOG_THREADS = 2
 
 
 def get_metrics_pool(storage: str | None) -> RequestPool:

@@ -67,12 +67,16 @@ class JoinGate:
         find_cluster: Callable[[], ClusterRecord | None],
         as_service: bool = False,
     ) -> None:
-        self._settings, self._control, self._url, self._find_cluster = settings, control, url, find_cluster
+        self._settings = settings
+        self._control = control
+        self._url = url
+        self._find_cluster = find_cluster
         self._as_service = as_service
         self._server_token = access_token(settings)
         self._probe_ports = _ProbePorts()
         self._pin = ""
-        if settings.cluster_host and settings.tls_certificate:  # read now, as the server does: a renewal may replace the file
+        # Read now, as the server does: a renewal may replace the file.
+        if settings.cluster_host and settings.tls_certificate:
             self._pin = read_pin(settings.tls_certificate)
 
     def require_open(self, scheme: str = "https") -> None:
@@ -156,9 +160,11 @@ def _check_way_back(asked: messages.JoinRequest, caller: str) -> str:
 
 def _check_is_new(asked: messages.JoinRequest, nodes: Sequence[Node]) -> str:
     living = [node for node in nodes if node.state is NodeState.READY]
-    if twin := next((node for node in living if node.address == asked.address), None):
+    twin = next((node for node in living if node.address == asked.address), None)
+    if twin:
         raise AdmissionError(f"this machine is in the cluster already, as node {twin.name}", "stop its `keepstep join` first")
-    if namesake := next((node for node in living if node.name == asked.name), None):
+    namesake = next((node for node in living if node.name == asked.name), None)
+    if namesake:
         raise AdmissionError(f"the machine at {namesake.address} already has the name {asked.name}", "choose another with --name")
     return "the name is free"
 

@@ -29,7 +29,8 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
         raise SettingsError("this machine runs the server, so it is in the cluster already; run this line on the other machines")
 
     failed = [finding for finding in (*_check_machine(server, facts, machine), clock) if not finding.ok]
-    name = machine.name or machine_name()  # stored, because a cloud may rename the host with each new address
+    # Stored, because a cloud may rename the host with each new address.
+    name = machine.name or machine_name()
     try:
         address = _find_own_address(facts.head, machine.address)
         pledging = nullcontext("") if failed else storage_proof.leave_pledge(facts.storage)
@@ -53,7 +54,8 @@ def _check_machine(server: PinnedServer, facts: messages.ServerFacts, machine: M
     host, port = split_address(facts.head)
     return [
         run_check("versions", admission.check_versions, facts.versions),
-        run_check("ports", admission.check_ports, host, [port, *facts.ports]),  # before the slow checks, because these ports close
+        # Before the slow checks, because these ports close.
+        run_check("ports", admission.check_ports, host, [port, *facts.ports]),
         run_check("storage", storage_proof.check_storage, facts.storage, ask_server),
         run_check("shared memory", admission.check_shared_memory),
         run_check("GPUs", admission.check_gpus, machine.gpus),

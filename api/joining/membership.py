@@ -17,7 +17,8 @@ from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import lock_file, replace_private
 
-FILE, LOCK = MEMBERSHIP_FILE, "node.lock"
+FILE = MEMBERSHIP_FILE
+LOCK = "node.lock"
 
 
 class StoredMembership(BaseModel):
@@ -27,7 +28,8 @@ class StoredMembership(BaseModel):
     ray_token: str = Field(repr=False)
     storage: str
     machine: MachineOptions
-    # Either may change at a boot: a cloud renames its hosts, and a machine without a disk gets a new id.
+    # Either may change at a boot: a cloud renames its hosts, and a machine without a disk gets a
+    # new id.
     host_name: str = Field(default_factory=socket.gethostname)
     machine_id: str = Field(default_factory=read_machine_id)
 

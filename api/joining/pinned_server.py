@@ -15,7 +15,8 @@ from pydantic import BaseModel
 from api.joining.tokens import GET_A_NEW_LINE, compute_pin, parse_token
 from keepstep.client.errors import ApiError, BadInput, ServerDown
 
-CONNECT_S, ANSWER_S = 10.0, 60.0
+CONNECT_S = 10.0
+ANSWER_S = 60.0
 Answer = TypeVar("Answer", bound=BaseModel)
 
 
@@ -23,7 +24,8 @@ class _PinnedConnection(HTTPSConnection):
     def __init__(self, host: str, port: int, pin: str, source: str | None) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE  # the handshake still proves that the peer holds the key
+        # The handshake still proves that the peer holds the key.
+        context.verify_mode = ssl.CERT_NONE
         super().__init__(host, port, timeout=CONNECT_S, source_address=(source, 0) if source else None, context=context)
         self._pin = pin
 

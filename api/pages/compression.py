@@ -13,7 +13,8 @@ class CompressedContent:
 
     def __init__(self, content: bytes, media_type: str) -> None:
         self.version = hashlib.sha256(content).hexdigest()[:16]
-        self._gzipped, self._media_type = gzip.compress(content, compresslevel=4), media_type
+        self._gzipped = gzip.compress(content, compresslevel=4)
+        self._media_type = media_type
 
     def response(self, request: Request, headers: dict[str, str]) -> Response:
         """Return the content, or 304 if the client already has it."""

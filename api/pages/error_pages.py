@@ -35,5 +35,6 @@ async def _render_error(handler: Callable[[Request, Exception], Awaitable[Respon
     detail = DETAILS.get(problem["code"], problem["detail"])
     shown = render_page(request, "error.html", problem["status"], problem=problem, detail=detail, reload_s=reload_s)
     shown.headers.update({name: value for name, value in answer.headers.items() if not name.startswith("content-")})
-    shown.headers.update(security_headers.HEADERS)  # the answer to an unexpected error bypasses all middleware
+    # The answer to an unexpected error bypasses all middleware.
+    shown.headers.update(security_headers.HEADERS)
     return shown

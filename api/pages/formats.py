@@ -11,8 +11,11 @@ from datetime import UTC, datetime
 from api.pages.time_zone import ZONE
 from keepstep.common.formatting.units import format_duration, format_money_with_sign, format_percent
 
-MINUTE, HOUR, DAY = 60, 3600, 86400
-LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()  # the estimate of a very slow job can be later than any date
+MINUTE = 60
+HOUR = 3600
+DAY = 86400
+# The estimate of a very slow job can be later than any date.
+LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 
 
 def count(value: float | None) -> str:

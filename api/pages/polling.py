@@ -24,7 +24,9 @@ from orchestrator.ports import WallClock
 from orchestrator.principal import Principal
 
 RENDERED = "KeepStep-Rendered"  # response header: Unix time of the data
-MIN_AGE_S, MAX_AGE_S = 1.9, 30.0  # the script polls every 2 s, so a single tab always gets new data
+# The script polls every 2 s, so a single tab always gets new data.
+MIN_AGE_S = 1.9
+MAX_AGE_S = 30.0
 CPU_SHARE = 0.02  # of one core, for rendering all watched pages
 WATCHED_S = 5.0  # a page without a poll for this long is no longer open
 MAX_PAGES = 500
@@ -51,7 +53,8 @@ class PollCache:
     """ASGI middleware that renders a page once for all tabs in which a principal polls it."""
 
     def __init__(self, app: ASGIApp, clock: WallClock) -> None:
-        self._app, self._clock = app, clock
+        self._app = app
+        self._clock = clock
         self._pages: dict[PollCacheKey, WatchedPage] = {}  # least recently polled first
         self._rendering = 0
 
@@ -59,7 +62,8 @@ class PollCache:
         if scope.get("method") != "GET" or scope["path"] in auth.OPEN or not auth.PAGES.match(scope["path"]):
             await self._app(scope, receive, send)
             return
-        request, key = Request(scope), (auth.get_principal(scope), ZONE.get(), scope["path"], scope["query_string"])
+        request = Request(scope)
+        key = (auth.get_principal(scope), ZONE.get(), scope["path"], scope["query_string"])
         if not is_poll(request):
             self._pages.pop(key, None)  # this tab's first poll must not get older data
             await self._app(scope, receive, send)
@@ -80,12 +84,14 @@ class PollCache:
         return page
 
     async def _refresh(self, page: WatchedPage, scope: Scope, receive: Receive, send: Send) -> None:
-        began_at, began_cpu_s = self._clock.now(), time.process_time()
+        began_at = self._clock.now()
+        began_cpu_s = time.process_time()
         self._rendering += 1
         concurrent = self._rendering
         try:
             page.content = await self._render(scope, receive, send)
-            # The clock counts all threads. So split its time among concurrent pages, and let no single measurement raise the cost much.
+            # The clock counts all threads. So split its time among concurrent pages, and let no
+            # single measurement raise the cost much.
             cost_s = (time.process_time() - began_cpu_s) / max(concurrent, self._rendering)
             page.rendered_at, page.cost_s = began_at, min(cost_s, 1.5 * page.cost_s or MIN_AGE_S * CPU_SHARE)
         finally:
@@ -93,7 +99,8 @@ class PollCache:
 
     async def _render(self, scope: Scope, receive: Receive, send: Send) -> CompressedContent | None:
         """Return the page. Send any other answer, such as an error or a download, straight to the client and return None."""
-        html, is_page = bytearray(), False
+        html = bytearray()
+        is_page = False
 
         async def collect(message: Message) -> None:
             nonlocal is_page

@@ -47,7 +47,8 @@ def is_poll(request: Request) -> bool:
 def render_page(request: Request, template: str, /, status: int = 200, **values: Any) -> HTMLResponse:
     """Render ``template``. Besides ``values`` it sees ``request``, ``now``, ``polled``, ``csrf``, ``user`` and ``may``."""
     polled = is_poll(request)
-    csrf = "" if polled else sessions.get_csrf_value(request.scope)  # all sessions of a principal share the answer to a poll
+    # All sessions of a principal share the answer to a poll.
+    csrf = "" if polled else sessions.get_csrf_value(request.scope)
     common = {"request": request, "now": request.app.state.control.clock.now(), "polled": polled, "csrf": csrf}
     principal = request.scope.get(auth.PRINCIPAL)
     common["user"] = principal.user if principal and principal.token else ""

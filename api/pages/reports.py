@@ -44,7 +44,8 @@ def render_standalone_report(report: schemas.Report, at: float) -> str:
 
 def sort_members(report: schemas.Report, column: int | None, descending: bool) -> list[MemberRow]:
     """Return the rows of a sweep's table. Numbers sort by value, and empty cells come last."""
-    members, table = report["data"]["members"], report["tables"][0]
+    members = report["data"]["members"]
+    table = report["tables"][0]
     rows = [*zip(members, table["rows"], strict=True)]
     if column is not None and column < len(table["columns"]):
 

@@ -11,16 +11,19 @@ from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 COOKIE = "keepstep_zone"
-_VALUE = re.compile(r"([\w/+-]{1,64}):(-?[0-9]{1,3})", re.ASCII)  # the zone's name, and its minutes ahead of UTC now
+# The zone's name, and its minutes ahead of UTC now.
+_VALUE = re.compile(r"([\w/+-]{1,64}):(-?[0-9]{1,3})", re.ASCII)
 ZONE: ContextVar[tzinfo] = ContextVar("zone", default=UTC)  # of the current request
 
 
 def parse_zone_cookie(cookie: str) -> tzinfo:
-    if not (found := _VALUE.fullmatch(cookie)):
+    found = _VALUE.fullmatch(cookie)
+    if not found:
         return UTC
     try:
         return ZoneInfo(found[1])
-    except (KeyError, ValueError, OSError):  # browsers use old names that many systems no longer know
+    except (KeyError, ValueError, OSError):
+        # Browsers use old names that many systems no longer know.
         return timezone(timedelta(minutes=int(found[2])))
 
 

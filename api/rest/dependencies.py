@@ -15,7 +15,8 @@ from orchestrator.core.spec.errors import MAX_PROBLEMS
 from orchestrator.use_cases import ServerHealth, UseCases
 
 
-async def _use_cases(request: Request) -> UseCases:  # async, because FastAPI runs other dependencies in a thread
+# Async, because FastAPI runs other dependencies in a thread.
+async def _use_cases(request: Request) -> UseCases:
     return cast(ControlPlane, request.app.state.control).use_cases(auth.get_principal(request.scope))
 
 
@@ -42,5 +43,6 @@ async def refuse_unknown_params(request: Request) -> None:
     """Refuse unknown query parameters, so that a misspelled one is not silently ignored."""
     known = [field.alias for field in request.scope["route"].dependant.query_params]
     message = f"unknown parameter; known here: {', '.join(known) or 'none'}"
-    if unknown := list(islice((name for name in request.query_params if name not in known), MAX_PROBLEMS + 1)):
+    unknown = list(islice((name for name in request.query_params if name not in known), MAX_PROBLEMS + 1))
+    if unknown:
         raise validation_error([FieldProblem(field=name, message=message) for name in unknown])

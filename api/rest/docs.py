@@ -68,7 +68,8 @@ def install_docs(app: FastAPI) -> None:
         return HTMLResponse(PAGE, headers=HEADERS)
 
     app.include_router(router)
-    app.mount("/docs", StaticFiles(directory=str(files("fastapi_offline") / "static")))  # Swagger UI
+    # Swagger UI.
+    app.mount("/docs", StaticFiles(directory=str(files("fastapi_offline") / "static")))
 
 
 def build_openapi(app: FastAPI) -> dict[str, Any]:
@@ -92,7 +93,8 @@ def build_openapi(app: FastAPI) -> dict[str, Any]:
     components["schemas"].update(definitions["$defs"])
     for name, example in examples.BODIES.items():
         components["schemas"][name]["examples"] = [example]
-    for name in ("JobSpec", "Success"):  # their hidden fields are valid, so clients that check against the schema must allow them
+    # Their hidden fields are valid, so clients that check against the schema must allow them.
+    for name in ("JobSpec", "Success"):
         del components["schemas"][name]["additionalProperties"]
     describe_fields(components["schemas"])
     components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer"}}

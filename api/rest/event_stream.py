@@ -40,7 +40,8 @@ async def stream_job_events(here: UseCases, job_id: str, since: int) -> AsyncGen
 
 def _read_new_events(here: UseCases, job_id: str, since: int) -> tuple[Job, int, bytes]:
     """Return the job, the id of the last new event, and the new events as they are sent."""
-    job = here.service.job(job_id)  # before its events: if it is final now, the list below is complete
+    # Before its events: if it is final now, the list below is complete.
+    job = here.service.job(job_id)
     answers = [serialize_event(each) for each in here.queries.events_after(job_id, since, PAGE)]
     text = "".join(format_sse_event("event", each, each["id"]) for each in answers)
     return job, max((each["id"] or since for each in answers), default=since), text.encode()

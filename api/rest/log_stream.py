@@ -40,7 +40,9 @@ from workers.logs.progress_bars import render_line
 POLL_S = 0.2
 JOB_INTERVAL_S = 1.0  # between database queries about the job
 ROUND_BYTES = 1024**2  # what all ranks together read ahead, within the next limits per rank
-SMALLEST_BLOCK, LARGEST_BLOCK = 16 * 1024, 4 * LONGEST_LINE  # a block must be able to hold a whole line
+# A block must be able to hold a whole line.
+SMALLEST_BLOCK = 16 * 1024
+LARGEST_BLOCK = 4 * LONGEST_LINE
 SEND_BYTES = 256 * 1024  # lines are joined to about this size, because every send is expensive
 TAIL_BYTES = 4 * 1024**2  # per rank
 TAIL_GENERATIONS = 100  # how many generations a tail may span
@@ -86,7 +88,9 @@ class PlainTextFormat:
     ``marked``: a line marks restarts."""
 
     def __init__(self, timed: bool, prefixed: bool, marked: bool) -> None:
-        self._timed, self._prefixed, self._marked = timed, prefixed, marked
+        self._timed = timed
+        self._prefixed = prefixed
+        self._marked = marked
         self._generation: int | None = None
         self._line_ended = True
 
@@ -119,7 +123,9 @@ async def stream_logs(
         data["message_source"] = job.message_source
         return b"" if plain else format_sse_event(kind, data | describe_protection(job)).encode()
 
-    attempt, asked_at, settled = job.attempt, time.monotonic(), False
+    attempt = job.attempt
+    asked_at = time.monotonic()
+    settled = False
     sent_at = time.monotonic()
     pool = threads.get_logs_pool(job.spec.checkpoint.storage)
     starts = {} if since else await pool.ask(_find_start_cursors, logs, wanted, attempt, wanted.tail, job.spec.resources.world_size)
@@ -127,7 +133,9 @@ async def stream_logs(
     yield about("job")
     while True:
         if wanted.follow and not job.state.final and time.monotonic() - asked_at >= JOB_INTERVAL_S:
-            before, job, asked_at = job, await threads.STREAMS.run(ask), time.monotonic()
+            before = job
+            job = await threads.STREAMS.run(ask)
+            asked_at = time.monotonic()
             if _visible_job_state(job) != _visible_job_state(before):
                 yield about("job")
         final = job.state.final or not wanted.follow
@@ -144,7 +152,8 @@ async def stream_logs(
             sent_at = time.monotonic()
             continue
         if flush and ahead and wanted.generation is None:
-            cursor, settled = starts.get(ahead[0]) or LogStreamCursor(*ahead[0]), False
+            cursor = starts.get(ahead[0]) or LogStreamCursor(*ahead[0])
+            settled = False
         elif final or (flush and ahead):
             yield about("end")
             return
@@ -210,7 +219,9 @@ def _read_new_output(
     ranks = logs.ranks(cursor.attempt, cursor.generation, only)
     block = min(max(SMALLEST_BLOCK, ROUND_BYTES // max(1, len(ranks))), LARGEST_BLOCK)
     sources = [_read_rank_lines(logs, rank, parts, cursor, flush, block) for rank, parts in ranks.items()]
-    form, waiting, size = plain.line if plain else _log_event, [], 0
+    form = plain.line if plain else _log_event
+    waiting = []
+    size = 0
     for at, rank, text, chunk, end in heapq.merge(*sources, key=itemgetter(0)):
         if not plain:  # only events need a position for every line, which is expensive
             cursor.positions[rank] = chunk.position(end)
@@ -218,7 +229,8 @@ def _read_new_output(
         size += len(waiting[-1]) or block  # skipping a long progress bar takes time too
         if size >= SEND_BYTES:
             yield "".join(waiting).encode()
-            waiting, size = [], 0
+            waiting = []
+            size = 0
     if waiting:
         yield "".join(waiting).encode()
 
@@ -241,16 +253,19 @@ def _read_rank_lines(
         if chunk.at_end:
             return
         if len(chunk.data) < limit:  # rotation has renamed the parts
-            listed, parts = parts, logs.ranks(cursor.attempt, cursor.generation, rank).get(rank, [])
+            listed = parts
+            parts = logs.ranks(cursor.attempt, cursor.generation, rank).get(rank, [])
             if [part.file for part in parts] == [part.file for part in listed]:
                 return
-        limit = block if ends else min(2 * limit, LARGEST_BLOCK)  # the line is longer than the block
+        # The line is longer than the block.
+        limit = block if ends else min(2 * limit, LARGEST_BLOCK)
 
 
 def _split_lines(chunk: LogChunk, flush: bool) -> tuple[list[int], list[str]]:
     """Return where each line of a chunk ends, and its text. A progress bar's state ends with a carriage return."""
     lines = split_lines(chunk.data, flush and chunk.at_end)
-    ends, texts = [*accumulate(map(len, lines))], [render_line(line.decode("utf-8", "replace")) for line in lines]
+    ends = [*accumulate(map(len, lines))]
+    texts = [render_line(line.decode("utf-8", "replace")) for line in lines]
     start = ends[-1] if ends else 0
     if (chunk.at_end or not ends) and (
         covered := count_overwritten_bytes(chunk.data[start:])

@@ -65,7 +65,8 @@ def apply_public_names(document: dict[str, Any]) -> dict[str, Any]:
 def describe_fields(schemas: dict[str, Any]) -> None:
     """Add the docstrings of the answers' fields. pydantic could, but it skips inherited fields, and would parse at every start."""
     for name, kind in _TYPES.items():
-        for field, text in _docstrings(kind) if _public_name(name) in schemas else ():  # some types are only bases
+        # Some types are only bases.
+        for field, text in _docstrings(kind) if _public_name(name) in schemas else ():
             schemas[_public_name(name)]["properties"][field]["description"] = text
 
 
@@ -78,7 +79,8 @@ def _link_schemas(part: Any) -> Any:
         return [_link_schemas(each) for each in part]
     if not isinstance(part, dict):
         return part
-    if enum := _ENUM_NAMES.get(frozenset(part.get("enum", ()))):
+    enum = _ENUM_NAMES.get(frozenset(part.get("enum", ())))
+    if enum:
         return {key: part[key] for key in part.keys() - {"enum", "type", "title"}} | {"$ref": f"#/components/schemas/{enum}"}
     return {key: _public_name(value) if key == "$ref" else _link_schemas(value) for key, value in part.items()}
 

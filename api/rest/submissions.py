@@ -32,8 +32,10 @@ from orchestrator.use_cases import UseCases
 
 LIMITS = f"{MAX_PACKED // 1024**2} MiB packed, {MAX_UNPACKED // 1024**2} MiB unpacked, {MAX_ENTRIES} entries"
 STORE_S = 240.0  # to check and store a bundle; the client gives up after 300 s
-PARSING = threads.RequestPool("job-files", 2, "server")  # separate, because large YAML takes seconds
-GENERIC_TYPES = ("application/x-www-form-urlencoded", "application/octet-stream", "text/plain")  # the defaults of curl and others
+# Separate, because large YAML takes seconds.
+PARSING = threads.RequestPool("job-files", 2, "server")
+# The defaults of curl and others.
+GENERIC_TYPES = ("application/x-www-form-urlencoded", "application/octet-stream", "text/plain")
 USAGE = "send `-F spec=@job.yaml -F code=@code.zip`"
 TOO_LARGE = f"has more than {body.MAX_JSON} bytes; put long text into a file of the code"
 PARTS = {
@@ -80,7 +82,8 @@ async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
         fields.pop("working_dir", None)
         async with stage_code(upload.file) as code:
             spec = await PARSING.ask(validate_spec, fields | {"bundle": code.sha256})
-            if secret_field := find_written_secret(fields):
+            secret_field = find_written_secret(fields)
+            if secret_field:
                 await PARSING.ask(_refuse_packed_job_file, written, secret_field, code)
             yield JobSubmission(spec, code)
     finally:
@@ -108,7 +111,8 @@ async def store_code(here: UseCases, code: StagedBundle) -> None:
 def validate_spec(fields: dict[str, Any]) -> JobSpec:
     """Validate a parsed job file like a JSON body. Raises ApiProblem."""
     data = bytearray()
-    for piece in json.JSONEncoder().iterencode(fields):  # piece by piece, because YAML aliases can repeat a long text very often
+    # Piece by piece, because YAML aliases can repeat a long text very often.
+    for piece in json.JSONEncoder().iterencode(fields):
         data += piece.encode()
         if len(data) > body.MAX_JSON:
             raise _refusal("", TOO_LARGE)

@@ -40,11 +40,13 @@ OPEN = frozenset({"/healthz", "/readyz", "/openapi.json", "/docs", connections.L
 ASSETS = ("/docs/", "/static/")  # contain only stylesheets, scripts and icons
 PAGES = re.compile(r"/$|/(jobs|curves|feed|usage|nodes|projects|admin|audit|submit|login|logout)(/|$)")
 PRINCIPAL = "keepstep.principal"  # key in the scope of an authenticated request
-ISSUER = "keepstep.issuer"  # key in the scope of a joining machine's request: the admin who has created its token
+# Key in the scope of a joining machine's request: the admin who has created its token.
+ISSUER = "keepstep.issuer"
 STATUS = "keepstep.status"  # key in the scope of an audited request, once its answer begins
 LOGOUT = "/logout"
 READS = ("GET", "HEAD")
-CLOSE = {"Connection": "close"}  # a browser's next request would wait behind the body that we do not read
+# A browser's next request would wait behind the body that we do not read.
+CLOSE = {"Connection": "close"}
 RECHECK_S = 5.0
 _AUDIT = threads.RequestPool("audit", 4, "database")
 
@@ -89,7 +91,8 @@ class AuthMiddleware:
             await self._app(scope, receive, send)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send, until_answered: ExitStack) -> None:
-        request, needs = Request(scope), permissions.find_access_rule(scope["method"], scope["path"])
+        request = Request(scope)
+        needs = permissions.find_access_rule(scope["method"], scope["path"])
         try:
             found = await _identify(request)
             if isinstance(found, Principal):
@@ -98,7 +101,8 @@ class AuthMiddleware:
                 scope[RESERVE] = until_answered.enter_context(self._memory.admit(found))
                 until_answered.enter_context(threads.use_threads_of(found))
                 refusals = self._refusals.count(found, needs.action)
-                if needs.action and refusals <= MAX_REFUSALS:  # so the last entry says that the limit was reached
+                # So the last entry says that the limit was reached.
+                if needs.action and refusals <= MAX_REFUSALS:
                     send = await _audit_request(request, found, needs, send)
                     until_answered.callback(self._count_refusal, scope, needs.action)
                 if refusals >= MAX_REFUSALS:
@@ -106,7 +110,8 @@ class AuthMiddleware:
                 if not (needs.is_listed or found.may(needs.permission)):
                     raise errors.HttpError(404, "no_such_route", "Not Found")
                 found.require()
-        except (Unavailable, ForbiddenError, errors.HttpError) as error:  # the application's handlers do not cover middleware
+        except (Unavailable, ForbiddenError, errors.HttpError) as error:
+            # The application's handlers do not cover middleware.
             kind = next(kind for kind in (Unavailable, ForbiddenError, errors.HttpError) if isinstance(error, kind))
             found = cast(Response, await request.app.exception_handlers[kind](request, error))
             found.headers.update(CLOSE)
@@ -127,14 +132,16 @@ async def _identify(request: Request) -> Principal | Response:
     known = credentials.get_verifier(request)
     scheme, _, given = request.headers.get("authorization", "").partition(" ")
     if scheme.lower() == "bearer":
-        if principal := await known.verify_token(request, given.strip(" \t").encode("latin-1")):
+        principal = await known.verify_token(request, given.strip(" \t").encode("latin-1"))
+        if principal:
             return principal
     elif principal := await _find_session_user(request):
         if request.method in READS or sessions.is_same_origin(request.headers):
             return principal
         detail = "a session permits changes only from KeepStep's own pages; send the token instead"
         return errors.problem_response(403, "cross_origin", detail, headers=CLOSE)
-    elif wants_page(request) and (request.method in READS or "origin" in request.headers):  # browsers send Origin with every form
+    elif wants_page(request) and (request.method in READS or "origin" in request.headers):
+        # Browsers send Origin with every form.
         if known.sessions.cookie in request.cookies:  # a forged cookie is a guess too
             await known.refuse(request, "")
         return _redirect_to_login(request)
@@ -169,7 +176,8 @@ async def _find_session_user(request: Request) -> Principal | None:
 
 
 def _collect_audit_facts(request: Request, entry: AuditRecord, principal: Principal) -> dict[str, str]:
-    facts, code = principal.facts or {}, request.scope.get(errors.CODE)
+    facts = principal.facts or {}
+    code = request.scope.get(errors.CODE)
     return facts if code is None else facts | {"detail": f"{facts.get('detail', entry.detail)}: {code}"}
 
 

@@ -25,13 +25,18 @@ from orchestrator.principal import Principal, first_admin
 from orchestrator.services.accounts.users import SECRET
 
 MINUTE_S = 60.0
-NAMED, KNOWN = 5, 1000  # addresses per line, addresses in memory
+# Addresses per line, addresses in memory.
+NAMED = 5
+KNOWN = 1000
 OTHERS = "other addresses"
 
 
 log = logging.getLogger(__name__)
 REFUSE_S = 1.0  # delay of a refusal; limits 1000 connections to 1000 guesses a second
-WINDOW_S, EACH, MOST = 60.0, 5, 50  # failed logins get entries of their own: this many per address, and in all, in each window
+# Failed logins get entries of their own: this many per address, and in all, in each window.
+WINDOW_S = 60.0
+EACH = 5
+MOST = 50
 LOOKUPS = threads.RequestPool("tokens", 4, "database")
 _FAILURES = threads.RequestPool("failed-logins", 1, "database")
 
@@ -42,7 +47,9 @@ class CredentialVerifier:
     def __init__(self, token: str, control: ControlPlane) -> None:
         self.sessions = sessions.SessionManager(token, control.clock, control.store)
         self.links = sessions.TicketSigner(token, "login link", sessions.LINK_S, control.clock)
-        self.users, self.audit, self.clock = control.users, control.store.audit, control.clock
+        self.users = control.users
+        self.audit = control.store.audit
+        self.clock = control.clock
         self._expected = _digest(token.encode())
         self._refused = ThrottledLog(log, "refused a request without the right token")
         self._failures: Counter[str] = Counter()
@@ -92,7 +99,8 @@ class CredentialVerifier:
         if self._unrecorded:
             text = f"{self._unrecorded} more within a minute; the server's log names their addresses"
             self._summary = asyncio.create_task(self._add_failure("", text))
-        self._failures, self._unrecorded = Counter(), 0
+        self._failures = Counter()
+        self._unrecorded = 0
 
     async def _add_failure(self, address: str, why: str) -> None:
         with suppress(Unavailable):  # the server's log has it too
@@ -119,7 +127,8 @@ class ThrottledLog:
     Logs the first occurrence at once, and a summary of all others a minute later."""
 
     def __init__(self, log: logging.Logger, what: str) -> None:
-        self._log, self._what = log, what
+        self._log = log
+        self._what = what
         self._more: Counter[str] = Counter()
         self._summing_up: asyncio.TimerHandle | None = None
 

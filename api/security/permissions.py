@@ -14,8 +14,9 @@ from orchestrator.core.access.permissions import Permission
 
 VIEW, STOP, RUN, MONITOR, OPERATE, ADMINISTER = Permission
 API = "/api/v1"
-# Method and path -> permission and action. The first match counts. No action: the request changes nothing, or only continues a change.
-# A path without the API's prefix stands for both the API and the pages. The page that asks for confirmation needs the same as its POST.
+# Method and path -> permission and action. The first match counts. No action: the request changes
+# nothing, or only continues a change. A path without the API's prefix stands for both the API and
+# the pages. The page that asks for confirmation needs the same as its POST.
 TABLE: dict[str, tuple[Permission, str]] = {
     "POST /jobs": (RUN, "JobSubmit"),
     "POST /jobs/plan": (RUN, ""),

@@ -32,13 +32,15 @@ class TicketSigner:
 
     def __init__(self, token: str, purpose: str, lifetime_s: int, clock: WallClock) -> None:
         self._signer = Signer(token, salt=purpose, key_derivation="hmac", digest_method=hashlib.sha256)
-        self._lifetime_s, self._clock = lifetime_s, clock
+        self._lifetime_s = lifetime_s
+        self._clock = clock
 
     def create(self, principal: Principal, current: str | None = None) -> str:
         """Return a ticket that ends with the principal's token. It keeps the id ``current`` if that belongs to the same token."""
         token_id = principal.token.id if principal.token else ""
         ticket_id = current if current and ticket_token_id(current) == token_id else f"{secrets.token_hex(16)}{token_id}"
-        # itsdangerous has timestamps too, but refuses those of a replica whose clock is a second ahead.
+        # itsdangerous has timestamps too, but refuses those of a replica whose clock is a second
+        # ahead.
         return self._signer.sign(f"{ticket_id}.{self._clock.now() + self._lifetime_s:.0f}").decode()
 
     def read_ticket_id(self, ticket: str) -> str | None:
@@ -56,7 +58,8 @@ class SessionManager(TicketSigner):
     def __init__(self, token: str, clock: WallClock, store: SqlStore) -> None:
         super().__init__(token, "session", SESSION_S, clock)
         self._store = store
-        self._active, self._active_since = set[str](), clock.now()
+        self._active = set[str]()
+        self._active_since = clock.now()
         # Browsers share cookies between the ports of a host, so each server needs its own name.
         self.cookie = f"keepstep-{hmac.digest(token.encode(), b'cookie name', 'sha256').hex()[:8]}"
 
@@ -68,7 +71,9 @@ class SessionManager(TicketSigner):
         """Like ``read``, but return None if the session has signed out. Raises Unavailable."""
         if self._clock.now() - self._active_since > RECHECK_S:
             self._active, self._active_since = set(), self._clock.now()
-        session, active = self.read(request), self._active  # a late answer must not enter a newer set
+        # A late answer must not enter a newer set.
+        session = self.read(request)
+        active = self._active
         if session is not None and session not in active:
             if await THREADS.ask(self._store.is_ticket_used, session):
                 return None
@@ -81,7 +86,8 @@ class SessionManager(TicketSigner):
 
     async def revoke(self, request: Request) -> None:
         """End the request's session, for every copy of its cookie. Raises Unavailable."""
-        if session := self.read(request):
+        session = self.read(request)
+        if session:
             await THREADS.ask(self._store.use_ticket, session, self._clock.now())
             self._active = set()
 

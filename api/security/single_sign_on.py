@@ -42,11 +42,13 @@ def _load_authorities() -> ssl.SSLContext:
 
 class OidcProvider:
     def __init__(self, settings: ServerSettings) -> None:
-        from authlib.integrations.starlette_client import OAuth  # type: ignore[import-untyped]  # here, because it is slow
+        # Here, because it is slow.
+        from authlib.integrations.starlette_client import OAuth  # type: ignore[import-untyped]
 
         assert settings.oidc_issuer
         assert settings.oidc_client_secret
-        self._public_url, self._trusts_email = settings.public_url, settings.oidc_trust_email
+        self._public_url = settings.public_url
+        self._trusts_email = settings.oidc_trust_email
         self._slots = asyncio.Semaphore(connections.connection_limit() // 2)
         self._client = OAuth().register(
             "provider",
@@ -65,7 +67,8 @@ class OidcProvider:
     async def begin(self, request: Request) -> Response:
         """Send the browser to the provider. Raises Unavailable."""
         base_url = request.base_url
-        if request.headers.get("x-forwarded-proto") == "https":  # a client that fakes this only breaks its own login
+        # A client that fakes this only breaks its own login.
+        if request.headers.get("x-forwarded-proto") == "https":
             base_url = base_url.replace(scheme="https")
         callback = f"{(self._public_url or str(base_url)).rstrip('/')}{SINGLE_SIGN_ON}/callback"
         try:
@@ -76,17 +79,20 @@ class OidcProvider:
 
     async def email(self, request: Request) -> str:
         """Return the verified address of the user whom the provider has sent back. Raises NotSignedIn."""
-        # authlib reports an error before it checks the state, so any link could put its text on our page.
+        # authlib reports an error before it checks the state, so any link could put its text on our
+        # page.
         if not await self._client.framework.get_state_data(request.session, request.query_params.get("state")):
             raise SignInError("this sign-in has expired, or began in another browser; try again")
         try:
-            token = await self._client.authorize_access_token(request)  # checks state, signature, issuer, audience, expiry and nonce
+            # Checks state, signature, issuer, audience, expiry and nonce.
+            token = await self._client.authorize_access_token(request)
             claims: dict[str, Any] = dict(token["userinfo"])
             if "email" not in claims and (more := await self._client.userinfo(token=token))["sub"] == claims["sub"]:
                 claims = dict(more)
         except Exception as error:  # authlib and its two libraries each have their own
             raise SignInError(f"the provider's answer was not accepted: {str(error)[:200] or type(error).__name__}") from error
-        if not isinstance(email := claims.get("email"), str) or not email.isascii() or "@" not in email:
+        email = claims.get("email")
+        if not isinstance(email, str) or not email.isascii() or "@" not in email:
             raise SignInError("the provider named no email address")
         if claims.get("email_verified", self._trusts_email) not in (True, "true"):
             raise SignInError(f"the provider has not verified the address {email[:200]}")
@@ -97,7 +103,8 @@ class OidcCookieMiddleware:
     """ASGI middleware that gives authlib a signed cookie for its state, only during a sign-in."""
 
     def __init__(self, app: ASGIApp, secret: str, name: str) -> None:
-        self._app, self._with_cookie = app, SessionMiddleware(app, secret, name, FLOW_S, SINGLE_SIGN_ON)
+        self._app = app
+        self._with_cookie = SessionMiddleware(app, secret, name, FLOW_S, SINGLE_SIGN_ON)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         await (self._with_cookie if scope.get("path", "").startswith(SINGLE_SIGN_ON) else self._app)(scope, receive, send)

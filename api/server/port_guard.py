@@ -53,17 +53,22 @@ def guard_port(listener: socket.socket) -> Iterator[list[int]]:
                 _bind_guard(guard, (host, port))
                 guards.append(guard.fileno())
             except OSError as error:
-                if error.errno != errno.EAFNOSUPPORT:  # without IPv6, no job can listen there either
+                # Without IPv6, no job can listen there either.
+                if error.errno != errno.EAFNOSUPPORT:
                     log.warning("cannot reserve port %d of %s, so another program may get the tokens sent there: %s", port, host, error)
         yield guards
 
 
 def _bind_guard(guard: socket.socket, place: tuple[str, int]) -> None:
-    guard.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, True)  # many containers lack ::1, but a job could still listen at ::
+    # Many containers lack ::1, but a job could still listen at ::
+    guard.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, True)
     guard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, True)
     try:
-        guard.bind(place)  # if all sockets of a port bind with SO_REUSEADDR, the kernel may skip its check for later ones
+        # If all sockets of a port bind with SO_REUSEADDR, the kernel may skip its check for later
+        # ones.
+        guard.bind(place)
     except OSError:
-        guard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)  # to pass the closed connections of an older release
+        # To pass the closed connections of an older release.
+        guard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)
         guard.bind(place)
         guard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, False)

@@ -50,7 +50,8 @@ YOUNG_OBJECTS = 20_000
 COLLECT_S = 120  # between full garbage collections
 DRAIN_S = 2  # to finish responses at shutdown; then followed logs are cut off
 LOG_BYTES = 10 * 1024**2
-ReadyCallback = Callable[[str, Invitation | None], None]  # gets the server's address, and how machines join if they can
+# Gets the server's address, and how machines join if they can.
+ReadyCallback = Callable[[str, Invitation | None], None]
 
 
 class StartupInterrupt(BaseException):
@@ -71,10 +72,12 @@ class HttpServer(uvicorn.Server):
             _set_port_sharing(listener, True)
             with _explaining_errors(*listener.getsockname()[:2]):
                 listener.listen(connections.QUEUE)
-                port_guard.refuse_other_listeners(listener)  # a server that started at the same time
+                # A server that started at the same time.
+                port_guard.refuse_other_listeners(listener)
         await super().startup(sockets)
         for listener in sockets or ():
-            listener.listen(connections.QUEUE)  # asyncio would use its limit for simultaneous accepts here
+            # asyncio would use its limit for simultaneous accepts here.
+            listener.listen(connections.QUEUE)
         self._ready()
 
     @property
@@ -90,7 +93,8 @@ class HttpServer(uvicorn.Server):
 
     async def main_loop(self) -> None:
         """Wake only to renew the Date header. uvicorn would also look at ``should_exit`` ten times per second."""
-        loop, due = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        due = asyncio.Event()
         self._wake = partial(loop.call_soon_threadsafe, due.set)
         while not await self.on_tick(0):
             loop.call_later(DATE_S, due.set)
@@ -125,7 +129,8 @@ def serve(
         settings = ensure_certificate(settings)
         _log_to_file(settings.state_dir / f"{name}.log")
         guards = stack.enter_context(port_guard.guard_port(listener))
-        if not (tls := _tls_options(settings)):
+        tls = _tls_options(settings)
+        if not tls:
             _warn_if_open(listener)
         token = access_token(settings)
         address = _format_url(settings.host, listener, "https" if tls else "http")
@@ -159,12 +164,15 @@ async def _collect_garbage() -> None:
 
 def stay_responsive() -> None:
     """Keep responses fast while the reconciler computes. Call this once, after all parts of the server exist."""
-    # These objects live forever. Scanning them again would delay responses by 70 ms per garbage collection.
+    # These objects live forever. Scanning them again would delay responses by 70 ms per garbage
+    # collection.
     gc.collect()
     gc.freeze()
-    # With the default of 700, the objects of one large page survive long enough to cause full collections, 50 ms each.
+    # With the default of 700, the objects of one large page survive long enough to cause full
+    # collections, 50 ms each.
     gc.set_threshold(YOUNG_OBJECTS)
-    # A response needs the interpreter lock a dozen times, and may wait this long for the reconciler each time.
+    # A response needs the interpreter lock a dozen times, and may wait this long for the reconciler
+    # each time.
     sys.setswitchinterval(SWITCH_S)
 
 
@@ -195,7 +203,8 @@ def _reserve_port(settings: ServerSettings) -> Iterator[socket.socket]:
         _set_port_sharing(listener, True)
         try:
             port_guard.bind_beside_guards(listener, place)
-            _set_port_sharing(listener, False)  # otherwise another user could listen on this port before we do
+            # Otherwise another user could listen on this port before we do.
+            _set_port_sharing(listener, False)
         except OSError:
             listener.close()
             raise

@@ -72,7 +72,8 @@ def ensure_certificate(settings: ServerSettings) -> ServerSettings:
     able to pass for the server."""
     if settings.cluster_host is None or settings.tls_certificate is not None:
         return settings
-    certificate_path, key_path = settings.state_dir / CERTIFICATE_FILE, settings.state_dir / KEY_FILE
+    certificate_path = settings.state_dir / CERTIFICATE_FILE
+    key_path = settings.state_dir / KEY_FILE
     host = alternative_name(settings.cluster_host.encode("idna").decode())
     if not (key_path.exists() and _matches_host(certificate_path, host)):
         key = ec.generate_private_key(ec.SECP256R1())

@@ -7,8 +7,10 @@ from collections.abc import Mapping
 from keepstep.accelerators.vendors import NO_GPUS, NUMBERING, VISIBILITY, listed_gpus
 
 GPU_VARIABLES = frozenset({*VISIBILITY, *NUMBERING})
-_RENUMBERING = GPU_VARIABLES - NO_GPUS.keys()  # with these, the numbers of the job's GPUs would mean other GPUs
-_OTHER_SELECTORS = ("ONEAPI_DEVICE_SELECTOR", "ZE_AFFINITY_MASK", "GPU_DEVICE_ORDINAL")  # of Intel and OpenCL, which have no vendor's row
+# With these, the numbers of the job's GPUs would mean other GPUs.
+_RENUMBERING = GPU_VARIABLES - NO_GPUS.keys()
+# Of Intel and OpenCL, which have no vendor's row.
+_OTHER_SELECTORS = ("ONEAPI_DEVICE_SELECTOR", "ZE_AFFINITY_MASK", "GPU_DEVICE_ORDINAL")
 _NONE = ("", "-1")
 
 
@@ -24,7 +26,8 @@ def confine_variables(of_job: Mapping[str, str], gpus: int, node: Mapping[str, s
     """Return a job's variables, changed so that they choose only among its own GPUs."""
     ignored = _RENUMBERING | (node.keys() & _OTHER_SELECTORS)
     confined = {name: value for name, value in of_job.items() if name not in ignored}
-    if assigned := assigned_gpus(gpus, node):  # else the job sees all GPUs anyway
+    assigned = assigned_gpus(gpus, node)
+    if assigned:  # else the job sees all GPUs anyway
         own = _split(listed_gpus(assigned))
         for name in confined.keys() & NO_GPUS.keys():
             confined[name] = ",".join(_choose(_split(confined[name]), own)) or NO_GPUS[name]

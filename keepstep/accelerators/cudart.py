@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import sys
 
-PORTABLE = 1  # cudaHostRegisterPortable and hipHostRegisterPortable: locked for all GPUs of the process
+# cudaHostRegisterPortable and hipHostRegisterPortable: locked for all GPUs of the process.
+PORTABLE = 1
 
 
 def lock_pages(address: int, size: int) -> None:
     cuda = sys.modules["torch"].cuda
-    if code := int(cuda.cudart().cudaHostRegister(address, size, PORTABLE)):
+    code = int(cuda.cudart().cudaHostRegister(address, size, PORTABLE))
+    if code:
         raise RuntimeError(f"cudaHostRegister failed with error {code}")
 
 

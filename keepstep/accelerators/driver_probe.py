@@ -12,8 +12,10 @@ def query_gpu_count(library: str, *functions: str) -> str:
         start, count, describe = (getattr(ctypes.CDLL(library), name) for name in functions)
     except (OSError, AttributeError):
         return ""
-    found, text = ctypes.c_int(), ctypes.c_char_p()
-    if code := start(0) or count(ctypes.byref(found)):
+    found = ctypes.c_int()
+    text = ctypes.c_char_p()
+    code = start(0) or count(ctypes.byref(found))
+    if code:
         describe(code, ctypes.byref(text))
         return f"error {code}: {(text.value or b'no description').decode()}"
     return str(found.value)

@@ -66,7 +66,8 @@ CUDA = ErrorTextSource(
         ErrorText("system has unsupported display driver / cuda driver combination", GpuFault.HARDWARE, 803),
         ErrorText("CUDA driver is a stub library", GpuFault.USER, 34),
         ErrorText("CUDA driver version is insufficient for CUDA runtime version", GpuFault.USER, 35),
-        ErrorText("no CUDA-capable device is detected", GpuFault.USER, 100),  # a rank that was given GPUs also asks the driver
+        # A rank that was given GPUs also asks the driver.
+        ErrorText("no CUDA-capable device is detected", GpuFault.USER, 100),
         ErrorText("the provided PTX was compiled with an unsupported toolchain.", GpuFault.USER, 222),
         ErrorText("an illegal instruction was encountered", GpuFault.USER, 715),
         ErrorText("misaligned address", GpuFault.USER, 716),
@@ -119,7 +120,8 @@ HIP_OTHERS = ErrorTextSource(
     "ROCr's hsa_status_string, a kernel's assert and PyTorch",
     "",
     (
-        *_texts(GpuFault.USER, "HSA_STATUS_ERROR_EXCEPTION"),  # its text speaks of hardware, but a failed assert causes it
+        # Its text speaks of hardware, but a failed assert causes it.
+        *_texts(GpuFault.USER, "HSA_STATUS_ERROR_EXCEPTION"),
         *_texts(GpuFault.USER, "HSA_STATUS_ERROR_MEMORY_APERTURE_VIOLATION", "HSA_STATUS_ERROR_MEMORY_FAULT", "Device-side assertion `"),
         *_texts(GpuFault.MEMORY, "HSA_STATUS_ERROR_OUT_OF_RESOURCES", "HIP out of memory"),
         *_texts(GpuFault.UNKNOWN, "HSA_STATUS_ERROR", "HIP error: "),
@@ -133,7 +135,8 @@ NCCL = ErrorTextSource(
         ErrorText("unhandled system error", GpuFault.SYSTEM, 2),
         ErrorText("internal error", GpuFault.UNKNOWN, 3),
         ErrorText("invalid argument", GpuFault.USER, 4),
-        ErrorText("invalid usage", GpuFault.UNKNOWN, 5),  # also if the node's network plugin does not start
+        # Also if the node's network plugin does not start.
+        ErrorText("invalid usage", GpuFault.UNKNOWN, 5),
         ErrorText("remote process exited or there was a network error", GpuFault.LOST_PEER, 6),
         ErrorText("timeout", GpuFault.TIMEOUT, 8),
     ),
@@ -142,7 +145,8 @@ PROCESS_GROUP = ErrorTextSource(
     "NCCL's warnings and PyTorch's ProcessGroupNCCL",
     "",
     (
-        *_texts(GpuFault.USER, "Duplicate GPU detected", "Multiple Ranks are using the same GPU"),  # older and newer NCCL
+        # Older and newer NCCL.
+        *_texts(GpuFault.USER, "Duplicate GPU detected", "Multiple Ranks are using the same GPU"),
         *_texts(GpuFault.LOST_PEER, "ncclRemoteError"),
         *_texts(GpuFault.TIMEOUT, "Watchdog caught collective operation timeout", "collective timeout or exception"),
         *_texts(GpuFault.UNKNOWN, "ProcessGroupNCCL watchdog hang"),
@@ -153,7 +157,8 @@ NODE_LACKS_GPUS = "The node's GPU driver fails"
 KEEPSTEP = ErrorTextSource("keepstep/frameworks/gpu_presence.py", "", _texts(GpuFault.HARDWARE, NODE_LACKS_GPUS))
 
 # Parts of the lines with which a library ends a process.
-ABORTED_BY_GLOO = "throwing an instance of 'gloo::IoException'"  # after it loses one peer, on the unfinished write to another
+# After it loses one peer, on the unfinished write to another.
+ABORTED_BY_GLOO = "throwing an instance of 'gloo::IoException'"
 _ABORTS = ("watchdog thread terminated with exception: ", "Terminating the process after attempting to dump debug info", "  what():  ")
 CUDA_ABORTS = (*_ABORTS, "] Assertion `", "Error polling for event status: ")
 HIP_ABORTS = (*_ABORTS, "Device-side assertion `", "Memory access fault by GPU node-", "HW Exception by GPU node-", "borting with error : ")

@@ -17,20 +17,26 @@ from keepstep.accelerators import error_texts as texts
 class GpuVendor:
     """A row."""
 
-    build: str  # the attribute of ``torch.version`` that PyTorch sets when it is built for this vendor
+    # The attribute of ``torch.version`` that PyTorch sets when it is built for this vendor.
+    build: str
 
     # -- which GPUs a process sees
     visible: str  # the variable that lists them
     none_visible: str  # its value for no GPU
     also_visible: tuple[str, ...] = ()  # other variables that hide GPUs
     takes_uuids: bool = False  # in ``visible``, in every version
-    numbering: tuple[tuple[str, str], ...] = ()  # variables that make programs number the GPUs as the probe does
+    # Variables that make programs number the GPUs as the probe does.
+    numbering: tuple[tuple[str, str], ...] = ()
 
     # -- the runtime in a rank
-    driver: tuple[str, str, str, str]  # a library, and its functions that start it, count GPUs and describe an error
-    runtime_file: str | None = None  # only a started runtime keeps it open. None: counting GPUs fails before the start, and starts nothing
+    # A library, and its functions that start it, count GPUs and describe an error.
+    driver: tuple[str, str, str, str]
+    # Only a started runtime keeps it open. None: counting GPUs fails before the start, and starts
+    # nothing.
+    runtime_file: str | None = None
     queues: str  # the variable that limits the hardware queues of a process
-    # Page-lock host memory, given its address and size in bytes. Raises RuntimeError. On ROCm, PyTorch maps these calls to HIP.
+    # Page-lock host memory, given its address and size in bytes. Raises RuntimeError. On ROCm,
+    # PyTorch maps these calls to HIP.
     lock_pages: Callable[[int, int], None] = cudart.lock_pages
     unlock_pages: Callable[[int], None] = cudart.unlock_pages
     errors: tuple[texts.ErrorTextSource, ...]
@@ -55,7 +61,8 @@ NVIDIA = GpuVendor(
     aborts=texts.CUDA_ABORTS,
     probe="nvml",
     kernel_module="nvidia",
-    driver_files=("/dev/nvidiactl", "/proc/driver/nvidia", "/dev/dxg"),  # the last one under Windows
+    # The last one under Windows.
+    driver_files=("/dev/nvidiactl", "/proc/driver/nvidia", "/dev/dxg"),
     logs_xids=True,
 )
 AMD = GpuVendor(

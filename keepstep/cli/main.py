@@ -98,7 +98,8 @@ def insert_separator(words: list[str], takes_value: Mapping[str, bool], leading_
 
 def suggest_command(word: str, summaries: Mapping[str, str]) -> str | None:
     """Return the command that ``word`` misspells, or else the first one whose summary has that word."""
-    same_initial = [name for name in summaries if name[:1] == word[:1]]  # `export` is not a typo of `report`
+    # `export` is not a typo of `report`.
+    same_initial = [name for name in summaries if name[:1] == word[:1]]
     misspelled = get_close_matches(word, same_initial, n=1, cutoff=0.75)
     described = [name for name, summary in summaries.items() if word in re.findall(r"\w+", summary.lower())]
     return next(iter(misspelled + described), None)
@@ -135,7 +136,8 @@ request, or it did not answer.
 
 The commands that run a server or a node come with keepstep[server]."""
 
-# A wrong option or argument. Depending on its version, typer takes this class from click or has its own.
+# A wrong option or argument. Depending on its version, typer takes this class from click or has its
+# own.
 UsageError: Any = typer.BadParameter.__base__
 
 app = typer.Typer(
@@ -176,7 +178,8 @@ COMMANDS: list[Callable[..., None]] = [
     accounts.audit,
     reports.report,
 ]
-HIDDEN_ALIASES: list[Callable[..., None]] = [costs.ledger, watch.attempts, watch.ranks, nodes.nodes]  # their names in release 0.2
+# Their names in release 0.2.
+HIDDEN_ALIASES: list[Callable[..., None]] = [costs.ledger, watch.attempts, watch.ranks, nodes.nodes]
 SERVER_COMMANDS = ("up", "down", "api", "reconciler", "join", "head", "worker", "doctor", "record", "demo", "db")
 
 for command in COMMANDS:

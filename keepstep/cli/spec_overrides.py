@@ -18,7 +18,8 @@ from keepstep.common.validation.duplicate_keys import TWICE
 from keepstep.common.validation.env_expansion import escape_dollars
 
 FORM = "must have the form FIELD=VALUE, such as env.LR=1e-4 or checkpoint.every_steps=50"
-NUMBER = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+")  # PyYAML reads such a number as text if it lacks a point or a sign
+# PyYAML reads such a number as text if it lacks a point or a sign.
+NUMBER = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+")
 # The fields of a job spec that hold text. A test compares them with the server's spec.
 TEXT_FIELDS: dict[str, type] = {
     **dict.fromkeys(("name", "working_dir", "bundle", "start_from.job", "start_from.path", "checkpoint.storage", "runtime.python"), str),

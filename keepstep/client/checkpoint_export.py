@@ -56,10 +56,13 @@ def export_job(
     """Download a job's checkpoint next to ``output``, export from it, and delete it. Raises BadInput and the errors of the client."""
     with _as_bad_input():
         target = resolve_export_path(output, choice.part, choice.format)
-    job, notes = client.get(job)["id"], []  # a name may soon mean another job
+    # A name may soon mean another job.
+    job = client.get(job)["id"]
+    notes = []
     if step is None or step == "latest":
         listed = client.checkpoints(job)
-        is_usable = {found["step"]: not (found["problem"] or found["ruined"]) for found in reversed(listed)}  # a step's newest counts
+        # A step's newest counts.
+        is_usable = {found["step"]: not (found["problem"] or found["ruined"]) for found in reversed(listed)}
         step = next((found["step"] for found in listed if is_usable[found["step"]]), None)
         if step is None:
             raise BadInput(f"job {job} has no checkpoint that is intact and free of NaN; run `keepstep checkpoints {job}` to list them")

@@ -256,7 +256,8 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
                     yield event
                     if event.kind == "end":
                         return
-                pause_s = RECONNECT_S  # a server that ends cuts its streams, and one whose database is away ends them
+                # A server that ends cuts its streams, and one whose database is away ends them.
+                pause_s = RECONNECT_S
             except ServerDown as error:
                 if not away and on_outage is not None:
                     on_outage(error)
@@ -276,7 +277,9 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         suspended job has not ended. Raises StillRunning, a TimeoutError.
         """
         deadline = None if timeout is None else time.monotonic() + timeout
-        found, state, pause_s = self._known(job), "", POLL_S
+        found = self._known(job)
+        state = ""
+        pause_s = POLL_S
         while True:
             if on_change is not None and found["state"] != state:
                 on_change(found)
@@ -288,7 +291,8 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
                 raise StillRunning(found, timeout)
             time.sleep(min(pause_s, left_s))
             try:
-                found, pause_s = self.get(found["id"]), POLL_S
+                found = self.get(found["id"])
+                pause_s = POLL_S
             except ServerDown as error:
                 pause_s = error.after_s
 
@@ -424,7 +428,8 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
         Only the kind "compare" takes several jobs. It uploads the code of all but the first now. Raises BadInput."""
         first, *others = _read_compared_jobs(jobs) if len(jobs) > 1 else map(_read_job, jobs)
-        specs, secrets = [], dict(first.spec.get("secrets") or {})
+        specs = []
+        secrets = dict(first.spec.get("secrets") or {})
         for other in others:
             specs.append(spec := dict(other.spec))
             for name, value in (spec.pop("secrets", None) or {}).items():
@@ -476,7 +481,8 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         chosen = choose_files(found["id"], what, [*found["spec"].get("outputs", ())], lambda top: self.files(found["id"], top))
         total = sum(file["bytes"] for file in chosen.values())
         folder = Path(folder)
-        top = folder.parent if folder.name == found["id"] else folder  # the job knows the default name
+        # The job knows the default name.
+        top = folder.parent if folder.name == found["id"] else folder
         download = FileDownloader(lambda: self._server, _job_path(found["id"], "files"), lambda done: progress(done, total), top)
         return {Path(folder, path): download.fetch(file, Path(folder, path)) for path, file in chosen.items()}
 

@@ -114,11 +114,13 @@ def find_server(state_dir: Path | str | None = None, address: str | None = None,
     Raises ServerDown, SettingsError.
     """
     folder = state_folder(state_dir)
-    address, token = (address or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/"), token or os.environ.get("KEEPSTEP_TOKEN")
+    address = (address or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/")
+    token = token or os.environ.get("KEEPSTEP_TOKEN")
     wanted = _normalize_address(address) if address else None
     if address and token:
         return ServerAddress(address, token, find_certificate(folder, address))
-    if (login := _stored_login(folder)) is not None and wanted in (None, _normalize_address(login.address)):
+    login = _stored_login(folder)
+    if login is not None and wanted in (None, _normalize_address(login.address)):
         return ServerAddress(login.address, token or login.token, find_certificate(folder, login.address))
     known = read_server_record(folder)
     if wanted and not _is_own_server(wanted, known):
@@ -142,7 +144,8 @@ def find_server(state_dir: Path | str | None = None, address: str | None = None,
 def find_certificate(folder: Path, address: str) -> str:
     """Return the path of the certificate that the state folder's own server or its login has for ``address``; empty: none."""
     for read in (read_server_record, _stored_login):
-        with suppress(OSError, SettingsError):  # a client that has an address and a token needs no state folder
+        # A client that has an address and a token needs no state folder.
+        with suppress(OSError, SettingsError):
             known = read(folder)
             if known and known.certificate and _normalize_address(known.address) == _normalize_address(address):
                 return known.certificate

@@ -17,7 +17,9 @@ HOW_TO_START = "start one with `keepstep up`, or use another with `keepstep logi
 class ClientError(Exception):
     """Any error of this package. ``lines``: one text for each thing that is wrong, with its field, the limit and the remedy."""
 
-    _STATUS, _TITLE, _CODE = 422, "Invalid input", "invalid_input"
+    _STATUS = 422
+    _TITLE = "Invalid input"
+    _CODE = "invalid_input"
 
     def __init__(self, *lines: str) -> None:
         super().__init__("\n".join(lines))
@@ -55,7 +57,9 @@ class ServerDown(ClientError):
     ``nothing_listens``: no server is there, so trying again at once is of no use. ``after_s``: seconds after which trying again may help.
     """
 
-    _STATUS, _TITLE, _CODE = 503, "Not available now", "unavailable"
+    _STATUS = 503
+    _TITLE = "Not available now"
+    _CODE = "unavailable"
 
     def __init__(self, what: str, nothing_listens: bool = True, after_s: float = 1.0, remedy: str = HOW_TO_START) -> None:
         super().__init__(f"{what}; {remedy}" if nothing_listens else what)
@@ -67,13 +71,17 @@ class ServerDown(ClientError):
 class DownloadDamaged(ClientError):
     """A downloaded file did not match its checksum, and was removed."""
 
-    _STATUS, _TITLE, _CODE = 409, "Conflict", "files_damaged"
+    _STATUS = 409
+    _TITLE = "Conflict"
+    _CODE = "files_damaged"
 
 
 class StillRunning(ClientError, TimeoutError):
     """``Client.wait`` reached its timeout. ``job`` is the job as last seen."""
 
-    _STATUS, _TITLE, _CODE = 408, "Request timeout", "timed_out"
+    _STATUS = 408
+    _TITLE = "Request timeout"
+    _CODE = "timed_out"
 
     def __init__(self, job: Job, timeout: float) -> None:
         super().__init__(f"{job['id']} is still {job['state']} ({job['reason']}) after {timeout:g} s")

@@ -30,7 +30,8 @@ class ExecHandle:
     One thread may write while another reads. ``interrupt`` and ``resize`` also work in signal handlers."""
 
     def __init__(self, server: HttpTransport, path: str) -> None:
-        self._server, self._path = server, path
+        self._server = server
+        self._path = path
         self._sent = 0
         self._controls = queue.SimpleQueue[dict[str, Any] | None]()
 
@@ -40,7 +41,8 @@ class ExecHandle:
 
     def __exit__(self, *_: object) -> None:
         self._controls.put(None)
-        with contextlib.suppress(ClientError):  # then the node ends it, because its client is silent
+        # Then the node ends it, because its client is silent.
+        with contextlib.suppress(ClientError):
             self._server.delete(self._path, timeout=3.0)
 
     def output(self) -> Iterator[ExecOutput]:

@@ -28,7 +28,9 @@ PEM_END = "-----END CERTIFICATE-----"
 PREFIX = "/api/v1"
 CHUNK = 256 * 1024
 PATIENT = httpx.Timeout(5.0, read=None)
-PROXIES, CERTIFICATES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"), ("SSL_CERT_FILE", "SSL_CERT_DIR")  # as httpx reads them
+# As httpx reads them.
+PROXIES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY")
+CERTIFICATES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 
 
 @dataclass(frozen=True)
@@ -47,7 +49,8 @@ def build_ssl_context(address: str, certificate: str = "") -> ssl.SSLContext:
         context.check_hostname = False
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         chain = Path(certificate).read_text("ascii", "ignore")
-        context.load_verify_locations(cadata=chain.partition(PEM_END)[0] + PEM_END)  # without its issuers
+        # Without its issuers.
+        context.load_verify_locations(cadata=chain.partition(PEM_END)[0] + PEM_END)
         return context
     # Plain HTTP needs no certificates, which are slow to load.
     return context if address.startswith("http:") and urlsplit(address).hostname in LOOPBACK else httpx.create_ssl_context()
@@ -59,7 +62,8 @@ class HttpTransport:
 
     def __init__(self, address: str, token: str, certificate: str = "", reason: str = "") -> None:
         self.address = address
-        local = bool(certificate) or urlsplit(address).hostname in LOOPBACK  # a proxy from the environment may not reach it
+        # A proxy from the environment may not reach it.
+        local = bool(certificate) or urlsplit(address).hostname in LOOPBACK
         self._proxies = [] if local else _list_set_variables(PROXIES)
         try:
             self._http = httpx.Client(
@@ -129,7 +133,8 @@ class HttpTransport:
         """Return whether a job may name this bundle without an upload."""
         try:
             self._send("HEAD", f"/bundles/{sha256}", tries=1)
-        except (ApiError, ServerDown):  # an answer to HEAD has no text, so let the upload report any problem
+        except (ApiError, ServerDown):
+            # An answer to HEAD has no text, so let the upload report any problem.
             return False
         return True
 
@@ -165,7 +170,8 @@ class HttpTransport:
     def byte_range(self, route: str, start: int, end: int, **params: Any) -> Iterator[bytes]:
         """Yield the bytes from ``start`` up to ``end``. Raises ServerDown where they break off."""
         with self._stream(route, params=params, headers={"Range": f"bytes={start}-{end - 1}"}) as response:
-            skip = 0 if response.status_code == 206 else start  # a proxy may have dropped the header
+            # A proxy may have dropped the header.
+            skip = 0 if response.status_code == 206 else start
             for chunk in response.iter_bytes():
                 yield chunk[skip:]
                 skip = max(0, skip - len(chunk))
@@ -222,7 +228,8 @@ class HttpTransport:
     @staticmethod
     def _refused(response: httpx.Response) -> None:
         if response.has_redirect_location:
-            here, there = response.url, response.headers["Location"]
+            here = response.url
+            there = response.headers["Location"]
             text = f"KEEPSTEP_SERVER: {here} redirects to {there}, where the token is not sent; set it to the address of the server itself"
             raise SettingsError(text)
         if response.status_code < 400:
@@ -230,10 +237,12 @@ class HttpTransport:
         response.read()
         try:
             refused = ApiError({"status": response.status_code, **response.json()})
-        except (ValueError, RecursionError, AttributeError, LookupError, TypeError):  # something else than KeepStep has answered
+        except (ValueError, RecursionError, AttributeError, LookupError, TypeError):
+            # Something else than KeepStep has answered.
             detail = f"HTTP {response.status_code}: {response.text[:200]}"
             refused = ApiError({"status": response.status_code, "code": "refused", "detail": detail})
-        if response.status_code not in (502, 503, 504):  # a proxy sends 502 or 504 while the server is away
+        # A proxy sends 502 or 504 while the server is away.
+        if response.status_code not in (502, 503, 504):
             raise refused
         after = response.headers.get("Retry-After", "")
         raise ServerDown(str(refused), nothing_listens=False, after_s=float(after) if after.isdecimal() else 1.0)

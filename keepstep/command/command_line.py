@@ -13,9 +13,11 @@ from collections.abc import Sequence
 from keepstep.command.program import PythonProgram, parse_python
 from keepstep.compat import POSSESSIVE
 
-SHELL = ("bash", "-eo", "pipefail", "-c")  # otherwise `python train.py | tee log` would succeed after a crash
+# Otherwise `python train.py | tee log` would succeed after a crash.
+SHELL = ("bash", "-eo", "pipefail", "-c")
 _INTERPRETER = re.compile(r"python(3(\.\d+)?)?")
-_QUOTED = re.compile(rf"""'[^']*'|"(?:[^"\\$`]|\\["\\])*{POSSESSIVE}"|\\.""", re.DOTALL)  # without anything that a shell expands
+# Without anything that a shell expands.
+_QUOTED = re.compile(rf"""'[^']*'|"(?:[^"\\$`]|\\["\\])*{POSSESSIVE}"|\\.""", re.DOTALL)
 _SYNTAX = re.compile(r"[|&;<>()$`*?{\n\r\\]|(?:^|\s)#|(?:^|[\s=])~|^\w+=|^(?:[.!]|cd|eval|exec|exit|source|time)(?:\s|$)")
 
 
@@ -51,7 +53,8 @@ def _find_shell_line(command: Sequence[str]) -> int | None:
     for position, word in enumerate(command[1:-1], start=1):
         if re.fullmatch(r"-[a-z]*c[a-z]*", word):
             return position + 1
-        if not word.startswith("-") and not command[position - 1].endswith("o"):  # a script, not the value of -o
+        # A script, not the value of -o.
+        if not word.startswith("-") and not command[position - 1].endswith("o"):
             break
     return None
 

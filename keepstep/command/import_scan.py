@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 from keepstep.command.program import PythonProgram
 
-IMPORTS = ("import", "late import")  # the second is in a function, so it may run later than the code that follows it
+# The second is in a function, so it may run later than the code that follows it.
+IMPORTS = ("import", "late import")
 MAX_FILES = 300  # of the program, which we read
 
 
@@ -67,7 +68,8 @@ class ImportScan:
         self._texts.append(source.encode(errors="replace") if isinstance(source, str) else source)
         try:
             nodes = parse_import_actions(source, in_blocks)
-        except (SyntaxError, ValueError, RecursionError):  # the job reports that, or has a newer Python
+        except (SyntaxError, ValueError, RecursionError):
+            # The job reports that, or has a newer Python.
             return
         for node, is_late in nodes:
             line = getattr(node, "lineno", 0)
@@ -117,7 +119,8 @@ def _assignments(node: ast.AST) -> Iterator[tuple[str, str, str | None]]:
                 yield "set", name, _text(node.value)
     if not isinstance(node, ast.Call) or not isinstance(node.func, ast.Attribute):
         return
-    method, given = node.func.attr, node.args
+    method = node.func.attr
+    given = node.args
     pairs: list[tuple[ast.AST | None, ast.AST]] = []
     if len(given) == 2 and (method == "putenv" or (method == "setdefault" and _is_environ(node.func.value))):
         pairs = [(given[0], given[1])]

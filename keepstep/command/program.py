@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 
 SWITCHES = "bBdEIOPqRsSuv"  # interpreter options without a value; they can be combined
 KINDS = {"": "script", "m": "module", "c": "code"}
-SERVER_PACKAGES = ("workers", "orchestrator", "api")  # a project may have packages with these names too
+# A project may have packages with these names too.
+SERVER_PACKAGES = ("workers", "orchestrator", "api")
 _SAFE_PATH = getattr(sys.flags, "safe_path", sys.flags.isolated)  # Python 3.10 has only -I
 
 
@@ -22,7 +23,10 @@ class PythonProgram:
     """``flags`` are interpreter options, ``kind`` is one of KINDS, and ``argv`` starts with the script, the module or the code."""
 
     def __init__(self, interpreter: str, flags: list[str], kind: str, argv: list[str]) -> None:
-        self.interpreter, self.flags, self.kind, self.argv = interpreter, flags, kind, argv
+        self.interpreter = interpreter
+        self.flags = flags
+        self.kind = kind
+        self.argv = argv
 
     @property
     def command(self) -> list[str]:
@@ -47,7 +51,8 @@ class PythonProgram:
             main.__annotations__ = {}
         sys.modules["__main__"] = main
         sys.orig_argv, sys.argv = self.command, list(self.argv)
-        if (first := self.path0()) is not None:
+        first = self.path0()
+        if first is not None:
             sys.path.insert(0, first)
         if self.kind == "code":
             sys.argv[0] = "-c"
@@ -77,7 +82,8 @@ def parse_python(command: list[str], python: str = sys.executable) -> PythonProg
         if not option and switches != "-":
             flags.append(word)
             continue
-        if option[:1] not in tuple("mcWX") or not (option[1:] or rest):  # "-" alone reads the program from stdin
+        # "-" alone reads the program from stdin.
+        if option[:1] not in tuple("mcWX") or not (option[1:] or rest):
             return None
         value = option[1:] or rest.pop(0)
         if option[0] in KINDS:
@@ -159,7 +165,8 @@ def _exit_code(stop: SystemExit) -> int:
 def _print_traceback(error: BaseException) -> None:
     """Print the traceback as Python does, but without KeepStep's frames."""
     trace = error.__traceback__
-    runpy_file = os.path.join(os.path.dirname(os.__file__), "runpy.py")  # it is frozen from Python 3.11 on
+    # It is frozen from Python 3.11 on.
+    runpy_file = os.path.join(os.path.dirname(os.__file__), "runpy.py")
     while trace is not None and trace.tb_frame.f_code.co_filename in (__file__, "<frozen runpy>", runpy_file):
         trace = trace.tb_next
     error.__traceback__ = trace
@@ -190,7 +197,8 @@ def _main() -> int:
 def _report(error: BaseException, facts: str, environment: dict[str, str]) -> None:
     """Report the exception. This needs the standard library, so set aside any modules with which the script replaced it."""
     library = os.path.dirname(os.__file__)
-    path, replaced = sys.path[:], {}
+    path = sys.path[:]
+    replaced = {}
     for name, module in list(sys.modules.items()):
         file = getattr(module, "__file__", None)
         if name.partition(".")[0] in sys.stdlib_module_names and file and not file.startswith(library):

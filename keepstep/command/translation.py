@@ -78,7 +78,8 @@ class LaunchCommand:
 
     def per_node(self, nodes: int, gpus: int) -> int | None:
         """Return the ranks per node that the options ask for; None if they leave it open. Raises BadCommand."""
-        if total := self.options.get("num_processes"):
+        total = self.options.get("num_processes")
+        if total:
             if not total.isdecimal() or int(total[:9]) % nodes:
                 raise BadCommand(f"num_processes of {self.tool} is {total}, but must be a multiple of resources.nodes = {nodes}")
             return int(total[:9]) // nodes
@@ -105,7 +106,8 @@ def find_tool(command: Sequence[str]) -> tuple[str, list[str]] | None:
     """Return the tool with which the command would start its own ranks, and the words that follow its name."""
     if list(command[:2]) == ACCELERATE.split():
         return ACCELERATE, list(command[2:])
-    program = parse_python(list(command), python="python")  # a path would mean different things on the server and on a node
+    # A path would mean different things on the server and on a node.
+    program = parse_python(list(command), python="python")
     if program is not None and program.kind == "module" and program.argv[0] in _MODULES:
         return _MODULES[program.argv[0]], program.argv[1:]
     return (_PROGRAMS[command[0]], list(command[1:])) if command[0] in _PROGRAMS else None
@@ -124,7 +126,9 @@ def parse_launch(framework: str, command: Sequence[str]) -> LaunchCommand | None
     if base_framework(framework) != "pytorch" or (found := find_tool(command)) is None:
         return None
     name, words = found
-    tool, rest, options = TOOLS[name], list(words), {}
+    tool = TOOLS[name]
+    rest = list(words)
+    options = {}
     while rest and rest[0].startswith("-") and (word := rest.pop(0)) != "--":
         written, equals, value = word.partition("=")
         option = written.lstrip("-").replace("-", "_")

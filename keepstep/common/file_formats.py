@@ -48,5 +48,6 @@ def _check_json(data: bytes) -> bool | None:
         text = data.decode(errors="replace").rstrip()
         _, end = json.JSONDecoder().raw_decode(text)
     except (ValueError, RecursionError):
-        return None if data.rstrip().endswith((b"}", b"]")) else False  # it may be Python's notation
+        # It may be Python's notation.
+        return None if data.rstrip().endswith((b"}", b"]")) else False
     return True if end == len(text) else None  # a log has more values, and may end anywhere

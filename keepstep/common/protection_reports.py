@@ -14,8 +14,10 @@ from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage, StatusView
 
 COUNTING = "keepstep.frameworks.pytorch.monitoring.step_counter"  # loaded only with PyTorch
-FOLLOWS_STEP_DOWN = "follows_step_down"  # name of the attached state of a stage that comes after a training without snapshots
-stepped_aside: set[int] = set()  # the kernel's ids of threads inside such a training; the status page shows another one
+# Name of the attached state of a stage that comes after a training without snapshots.
+FOLLOWS_STEP_DOWN = "follows_step_down"
+# The kernel's ids of threads inside such a training; the status page shows another one.
+stepped_aside: set[int] = set()
 
 
 class ProtectionTooLow(Exception):
@@ -55,13 +57,15 @@ def require_protection(report: ProtectionReport) -> None:
     environment = read_environment()
     if environment.shm is None or threading.get_native_id() in stepped_aside:
         return
-    files, rank = NodeFiles(environment.shm), environment.place.rank
+    files = NodeFiles(environment.shm)
+    rank = environment.place.rank
     with contextlib.suppress(OSError, ValueError), open_status_page(environment) as status_page:
         status = status_page.read()
         is_covered = files.protection(rank).exists() or (is_reporting(status) and status.restored_at)
         if is_covered and not status.has_left_trainer:
             return
-        follows_training = status.has_left_trainer or status.phase is RankPhase.DONE  # the job still has the level of that one
+        # The job still has the level of that one.
+        follows_training = status.has_left_trainer or status.phase is RankPhase.DONE
         if follows_training:
             status_page.detach()
         if follows_training or report.level.is_below(environment.min_protection):

@@ -58,7 +58,8 @@ class StepLoop(NamedTuple):
     place: str
     is_for: bool
     is_fixed: bool  # it runs over a range, and nothing that is restored can shorten it
-    work: str | None  # the first place after the step or the inner loop that changes a part, or has ``run.phase``
+    # The first place after the step or the inner loop that changes a part, or has ``run.phase``.
+    work: str | None
 
 
 def find_step_loops(calls: Sequence[UserFrame], parts: Collection[Any], over_stages: Collection[tuple[str, int]]) -> list[StepLoop]:
@@ -128,7 +129,8 @@ def _has_jump(branch: ast.If) -> bool:
 
 
 def _is_among(value: Any, parts: Collection[Any]) -> bool:
-    is_shared = value is None or isinstance(value, int | float | str)  # equal constants are one object
+    # Equal constants are one object.
+    is_shared = value is None or isinstance(value, int | float | str)
     return not is_shared and any(value is part for part in parts)
 
 

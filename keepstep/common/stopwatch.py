@@ -45,7 +45,8 @@ class StepStopwatch:
         now = self._clock()
         if self._part is not None:
             self._spent[self._part] = self._spent.get(self._part, 0.0) + now - self._since
-        self._part, self._since = part, now
+        self._part = part
+        self._since = now
 
     def phase(self, phase: RankPhase) -> None:
         self._switch(PART_OF_PHASE.get(phase))
@@ -83,8 +84,10 @@ class StepStopwatch:
 
     def finish_step(self) -> list[float]:
         """Return the fields of ``StepTimes``, with NaN for a part that was never measured."""
-        now, totals = self._clock(), self._totals
-        spent, self._spent = self._spent, {}
+        now = self._clock()
+        totals = self._totals
+        spent = self._spent
+        self._spent = {}
         left = 0.0
         if self._thread is not None:
             left = now - self._step_ended

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 _OUR_FOLDER = f"{Path(__file__).parents[1]}/"
 _INSTALLED = ("site-packages", "dist-packages", _OUR_FOLDER, f"{Path(os.__file__).parent}/", "<frozen ")
-_KEPT_LOCALS = re.compile(r"(?<!\*\*)(?<!% )(?<! in )(?<!dict\()\b(locals|vars)\(\)(?![.\[])")  # not unpacked, copied or only read
+# Not unpacked, copied or only read.
+_KEPT_LOCALS = re.compile(r"(?<!\*\*)(?<!% )(?<! in )(?<!dict\()\b(locals|vars)\(\)(?![.\[])")
 _user_packages: set[str] = set()  # installed folders and single modules
 _trainer_caller: list[str] = []  # the same for the package that has started the newest trainer
 
@@ -55,7 +56,8 @@ def note_trainer_caller(library: str) -> None:
 
 
 def _find_package(frame: FrameType) -> str:
-    file, package = frame.f_code.co_filename, frame.f_globals.get("__package__")
+    file = frame.f_code.co_filename
+    package = frame.f_globals.get("__package__")
     return file.rsplit("/", package.count(".") + 1)[0] + "/" if package else file
 
 
@@ -95,7 +97,8 @@ def _class_files(kind: type) -> tuple[str, ...]:
 
 def _user_frames(packages: tuple[str, ...]) -> list[FrameType]:
     """Return the frames of the user's code in this thread, innermost first. The last is the script: those of the launcher are left out."""
-    frames, frame = [], sys._getframe(1).f_back
+    frames = []
+    frame = sys._getframe(1).f_back
     while frame is not None:
         if user_files(frame) or frame.f_code.co_filename.startswith(packages):
             frames.append(frame)
@@ -119,7 +122,8 @@ def _copy_locals(frame: FrameType) -> dict[str, Any] | None:
         return None
     written = frame.f_locals
     variables = dict(written)
-    is_only_ours = sys.getrefcount(written) == sys.getrefcount(variables) + 1  # the frame has the other reference
+    # The frame has the other reference.
+    is_only_ours = sys.getrefcount(written) == sys.getrefcount(variables) + 1
     if is_only_ours and frame.f_trace is None:
         for name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
             written.pop(name, None)  # or it keeps tensors alive that the script drops

@@ -38,7 +38,8 @@ class BatchTracker:
         self.order_warning: str | None = None  # see ``check_order``
         self.handed_out = 0
         self.threaded = False
-        self._process, self._trainer = os.getpid(), get_ident()
+        self._process = os.getpid()
+        self._trainer = get_ident()
         self._received: dict[int, int] = {}  # thread -> the newest batch that has reached it
         self._at_step = 0  # that of the training thread, at the last step
         self._ends: set[int] = set()
@@ -51,8 +52,10 @@ class BatchTracker:
         self._ended_at = 0  # the batch after which an iteration ended last
         self.only_whole_passes = True  # between all steps so far, as with validation data
         self.began_at_end = False  # the first iteration had no batch left
-        self._generators: dict[str, Any] | None = None  # before the first batch, until training gets that
-        self._drew_inside = self._drew_between = False  # for the first batch: in the source; up to the second batch or the handover
+        # Before the first batch, until training gets that.
+        self._generators: dict[str, Any] | None = None
+        # For the first batch: in the source; up to the second batch or the handover.
+        self._drew_inside = self._drew_between = False
 
     @property
     def may_lag(self) -> bool:
@@ -108,7 +111,9 @@ class BatchTracker:
 
     def end(self) -> None:
         """Note that an iteration over the source has ended."""
-        self._ended_at, self._generators = self.handed_out, None  # the next iteration draws its seed
+        # The next iteration draws its seed.
+        self._ended_at = self.handed_out
+        self._generators = None
         self.began_at_end |= not self.handed_out
         if self.may_lag:
             self._ends.add(self.handed_out)
@@ -166,12 +171,14 @@ class BatchTracker:
             self.warn(UNKNOWN_DEPTH if received else UNKNOWN)
 
     def _count(self, received: int, is_idle: bool) -> None:
-        depth, count = self.depth, received - self._at_step
+        depth = self.depth
+        count = received - self._at_step
         is_at_end = received in self._ends
         rests = not count and (is_idle or self._begins_late)
         repeats_pass = count > 0 and self._was_at_end and self.only_whole_passes
         if (rests or repeats_pass) and not depth.value:  # such as validation data
-            depth.counted, depth.is_counting = 0, False
+            depth.counted = 0
+            depth.is_counting = False
         elif not depth.counts and is_at_end:  # a prefetcher could not fill up
             depth.is_counting &= depth.value is None
         elif not depth.counts:
@@ -186,7 +193,8 @@ class BatchTracker:
 
     def _advance(self, received: int) -> bool:
         """Move ``trained``, and return whether it is certain."""
-        depth, sizes = self.depth.value, self.depth.sizes
+        depth = self.depth.value
+        sizes = self.depth.sizes
         if depth is None:
             self.trained = received
             return self.only_whole_passes and received > self._at_step and not self.is_guessed

@@ -36,4 +36,5 @@ def update_checksum(value: Any, checksum: int) -> int:
             checksum = update_checksum(item, checksum)
         return checksum
     is_plain = type(value) in (list, tuple, int, float, str, bytes)
-    return zlib.crc32(marshal.dumps(value, 2), checksum) if is_plain else checksum  # later formats depend on reference counts
+    # Later formats depend on reference counts.
+    return zlib.crc32(marshal.dumps(value, 2), checksum) if is_plain else checksum

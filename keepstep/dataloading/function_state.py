@@ -25,7 +25,8 @@ MAX_BYTES = 32 << 20
 # Their globals and classes remember no samples. Their objects may.
 _LIBRARIES = {*sys.stdlib_module_names, "torch", "torchvision", "torchaudio", "numpy", "pandas", "pyarrow", "PIL", "regex", "keepstep"}
 _LIBRARIES |= {"datasets", "transformers", "accelerate", "trl", "lightning", "pytorch_lightning", "tokenizers", "tiktoken", "sentencepiece"}
-# These change, but only in their caches or through training. Reading the stream again would not bring that back.
+# These change, but only in their caches or through training. Reading the stream again would not
+# bring that back.
 _IGNORED = (
     "transformers.tokenization_utils_base.PreTrainedTokenizerBase",
     "tokenizers.Tokenizer",
@@ -50,7 +51,8 @@ def digest_reachable_state(value: Any) -> tuple[int, int] | None:
 
 class _DigestSink:
     def __init__(self) -> None:
-        self.hash, self.size = xxhash.xxh3_64(), 0
+        self.hash = xxhash.xxh3_64()
+        self.size = 0
 
     def write(self, data: Any) -> None:
         self.size += memoryview(data).nbytes
@@ -61,10 +63,12 @@ class _DigestSink:
 
 class _ReachabilityPickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
-        if isinstance_by_name(value, "numpy.ndarray") and value.nbytes > MAX_BYTES:  # pickle may copy it first
+        # Pickle may copy it first.
+        if isinstance_by_name(value, "numpy.ndarray") and value.nbytes > MAX_BYTES:
             raise OverflowError
         held = None if value is tuple else _held_by(value)
-        return NotImplemented if held is None else (tuple, (), held)  # a state may contain cycles, unlike arguments
+        # A state may contain cycles, unlike arguments.
+        return NotImplemented if held is None else (tuple, (), held)
 
 
 def _held_by(value: Any) -> list[Any] | None:
@@ -93,7 +97,8 @@ def _is_library(module: Any) -> bool:
 
 
 def _members(owner: Any) -> list[Any]:
-    members = (item for item in vars(owner).items() if not item[0].startswith("__annotate"))  # Python 3.14 adds these functions
+    # Python 3.14 adds these functions.
+    members = (item for item in vars(owner).items() if not item[0].startswith("__annotate"))
     return [value for name, value in members if callable(value) or not (name.startswith("__") or name in vars(ABC))]
 
 

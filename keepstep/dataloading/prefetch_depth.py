@@ -56,7 +56,8 @@ class PrefetchDepth:
         self.counts.append(count)
         self.counted = count_depth(self.counts)
         if self.counted is None and len(self.counts) > 1 and count_depth(self.counts[:-1]) == 0:
-            self.counted = 0  # only the next step shows whether this one was the short end of an epoch
+            # Only the next step shows whether this one was the short end of an epoch.
+            self.counted = 0
         self.is_counting = self.counts[0] > 1 and len(self.counts) <= COMPARED_STEPS
 
     def drop_short_step(self) -> None:

@@ -26,13 +26,17 @@ BATCHES_CHECKED = 8  # in each worker
 def global_generator_states() -> dict[str, Any]:
     """Return the states of the global generators of Python, NumPy and torch, as far as these are loaded."""
     states: dict[str, Any] = {"python": random.getstate()}
-    if numpy := sys.modules.get("numpy.random"):
+    numpy = sys.modules.get("numpy.random")
+    if numpy:
         states["numpy"] = [getattr(value, "tobytes", value.__repr__)() for value in numpy.get_state()]
-    if torch := sys.modules.get("torch"):
+    torch = sys.modules.get("torch")
+    if torch:
         states["torch"] = torch.get_rng_state().numpy().tobytes()
-    if kind := accelerator_type():
+    kind = accelerator_type()
+    if kind:
         module = sys.modules["torch"].get_device_module(kind)
-        if getattr(module, "is_initialized", bool)():  # all devices, because each thread has its own current one
+        # All devices, because each thread has its own current one.
+        if getattr(module, "is_initialized", bool)():
             states[kind] = [module.get_rng_state(index).numpy().tobytes() for index in range(module.device_count())]
     return states
 
@@ -46,15 +50,18 @@ class WatchedCollate:
     """Wraps a loader's ``collate_fn``, and calls ``warn`` in a worker that has drawn random numbers since its last batch."""
 
     def __init__(self, collate: Callable[[Any], Any], warn: Callable[[], None]) -> None:
-        self.collate, self._warn = collate, warn
-        self._parent, self._batches = os.getpid(), 0
+        self.collate = collate
+        self._warn = warn
+        self._parent = os.getpid()
+        self._batches = 0
         self._before: dict[str, Any] | None = None
 
     def __call__(self, samples: Any) -> Any:
         batch = self.collate(samples)
         self._batches += 1
         if self._batches <= BATCHES_CHECKED and os.getpid() != self._parent:
-            before, self._before = self._before, global_generator_states()
+            before = self._before
+            self._before = global_generator_states()
             if has_drawn(before, self._before):
                 self._warn()
         return batch
@@ -67,5 +74,6 @@ def warn_from_spawned_worker(warning: str) -> None:
     """Warn without the run, which only forks have. From Python 3.14 on, workers are not forks by default."""
     text = warning.format(name="a loader")
     print(f"keepstep: {text}", flush=True)
-    if shm := os.environ.get("KEEPSTEP_SHM"):
+    shm = os.environ.get("KEEPSTEP_SHM")
+    if shm:
         leave_note(Path(shm), int(os.environ.get("KEEPSTEP_RANK", 0)), EventReason.STATE_NOT_SAVED, text, text)

@@ -25,14 +25,16 @@ from keepstep.dataloading.checksums import SeekFailed, update_checksum
 
 _ROUND = "keepstep round"  # a column, only inside the buffer
 _STAND_IN = -1  # in place of a round's number
-# The position is part of the state's ``type``, which the library never reads. It refuses a state with keys that it does not know.
+# The position is part of the state's ``type``, which the library never reads. It refuses a state
+# with keys that it does not know.
 _SEPARATOR = "|"
 _BUFFER_LOST = "keepstep: The stream's state was saved without KeepStep, so the samples that were in its shuffle buffer are skipped"
 
 
 def make_shuffles_seekable(operation: Any) -> Any:
     """Return a copy of a chain of operations, in which each shuffle has a position."""
-    if (source := getattr(operation, "ex_iterable", None)) is None:
+    source = getattr(operation, "ex_iterable", None)
+    if source is None:
         return operation
     operation = _SeekableShuffle.of(operation) if type(operation) is BufferShuffledExamplesIterable else copy(operation)
     operation.ex_iterable = make_shuffles_seekable(source)
@@ -74,7 +76,8 @@ class _SeekableShuffle(BufferShuffledExamplesIterable):  # type: ignore[misc]
 
 class _ShufflePosition(NamedTuple):
     seed: int  # checksum of the generator at the start of the pass
-    beside: int  # checksum of the state's other keys. If they have moved, the library has read on without us
+    # Checksum of the state's other keys. If they have moved, the library has read on without us.
+    beside: int
     handed_out: int  # rows since ``start``
     checksum: int  # of all rows that the source has given
     start: str  # of the oldest round that still has a row in the buffer
@@ -92,7 +95,9 @@ class _ShufflePosition(NamedTuple):
 
 @dataclass
 class _ShuffleRound:
-    start: str  # JSON: the source's state, the generator's state, the rows in the buffer, and the source's checksum
+    # JSON: the source's state, the generator's state, the rows in the buffer, and the source's
+    # checksum.
+    start: str
     handed_out: int  # rows of this pass, before the round
     buffered: int = 0  # its own rows that are still in the buffer
 
@@ -113,7 +118,9 @@ class _ShufflePass:
     Its iterators raise SeekFailed if the seed or the source's rows are not those from before the restart."""
 
     def __init__(self, shuffle: _SeekableShuffle) -> None:
-        self._source, self._state, generator = shuffle.ex_iterable, shuffle._state_dict, deepcopy(shuffle.generator)
+        self._source = shuffle.ex_iterable
+        self._state = shuffle._state_dict
+        generator = deepcopy(shuffle.generator)
         self._bits, self._kind = generator.bit_generator, self._state["type"].partition(_SEPARATOR)[0]
         self._seed = update_checksum(_json(self._bits.state), 0)
         self._goal = _ShufflePosition.in_state(self._state)  # None once we have reached it
@@ -124,7 +131,8 @@ class _ShufflePass:
         self._source.load_state_dict(source)
         self._rounds: dict[int, _ShuffleRound] = {}
         self._number, self._taken, self._handed_out = -1, self._stand_ins, 0
-        self._beside: int | None = None  # None until the state shows the source's position in this round
+        # None until the state shows the source's position in this round.
+        self._beside: int | None = None
         self._shuffle = BufferShuffledExamplesIterable(self, shuffle.buffer_size, _UncopiedGenerator(generator))
 
     def rows(self) -> Iterator[Any]:
@@ -166,7 +174,8 @@ class _ShufflePass:
                 self._begin_round()
 
     def _begin_round(self) -> None:
-        self._number, self._beside = self._number + 1, None
+        self._number = self._number + 1
+        self._beside = None
         start = [self._source.state_dict(), self._bits.state, self._taken - self._handed_out, self._checksum]
         self._rounds[self._number] = _ShuffleRound(_json(start), self._handed_out)
 
@@ -185,7 +194,8 @@ class _ShufflePass:
             self._approach(self._goal)
             return False
         if self._beside is None:
-            self._state.update(self._source.state_dict())  # for a script that loads this state without KeepStep
+            # For a script that loads this state without KeepStep.
+            self._state.update(self._source.state_dict())
             self._beside = _checksum_beside(self._state)
         position = _ShufflePosition(self._seed, self._beside, self._handed_out - oldest.handed_out, self._checksum, oldest.start)
         self._state["type"] = f"{self._kind}{_SEPARATOR}{position.as_text()}"

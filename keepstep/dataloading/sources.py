@@ -20,7 +20,8 @@ from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.elastic import copy_tree
 from keepstep.state.pickle_guard import restrict_pickle
 
-PREFETCHING = "prefetching"  # name of the attached state. It may differ between two runs that train alike
+# Name of the attached state. It may differ between two runs that train alike.
+PREFETCHING = "prefetching"
 STATED_DEPTH = "keepstep_prefetch_depth"  # attribute; see ``keepstep.data.set_prefetch_depth``
 GUESSED = (
     "When this state was saved, KeepStep could not tell which batch of {name} training had reached. A few samples may now be skipped or "
@@ -49,12 +50,14 @@ class BatchTrackerGroup:
         self._warn = warn
         self.by_name: dict[str, BatchTracker] = {}
         self._loaders: dict[str, _LoaderStates] = {}
-        self._unconfirmed: set[str] = set()  # restored positions that are right only without a prefetcher
+        # Restored positions that are right only without a prefetcher.
+        self._unconfirmed: set[str] = set()
         self._has_trainer = False  # then its own position decides
 
     def follow(self, parts: Mapping[str, Any]) -> None:
         """Follow the sources among the parts and their attributes, from their current position on."""
-        self.by_name, self._loaders = {}, {}
+        self.by_name = {}
+        self._loaders = {}
         self._has_trainer = any(
             isinstance_by_name(part, "keepstep.frameworks.pytorch.loaders.replay.DataPosition") for part in parts.values()
         )
@@ -83,7 +86,8 @@ class BatchTrackerGroup:
                     continue
                 feed.depth.stated = vars(source).get(STATED_DEPTH, 0 if self._has_trainer else None)
                 if feed not in self.by_name.values():
-                    feed.warn, self.by_name[name] = warn, feed
+                    feed.warn = warn
+                    self.by_name[name] = feed
 
     def warn(self, name: str, text: str) -> None:
         self._warn(text.format(name=name), text.format(name=name))
@@ -102,7 +106,8 @@ class BatchTrackerGroup:
 
     def _generator_of(self, name: str) -> Any:
         """Of the loaders that share a generator, only the one that trains saves it."""
-        if (own := self._loaders.get(name)) is None:
+        own = self._loaders.get(name)
+        if own is None:
             return None
         sharing = (other for other in self._loaders.values() if other.generator is own.generator)
         return own.generator_state() if own is min(sharing, key=lambda other: other.feed.only_whole_passes) else None
@@ -125,7 +130,8 @@ class BatchTrackerGroup:
                 self._unconfirmed.remove(name)
                 if feed.depth.value != 0:
                     self.warn(name, GUESSED)
-            if feed.order_warning and not (feed.only_whole_passes or self._has_trainer):  # a validation may have any order
+            # A validation may have any order.
+            if feed.order_warning and not (feed.only_whole_passes or self._has_trainer):
                 self.warn(name, feed.order_warning)
                 feed.order_warning = None
 
@@ -173,7 +179,8 @@ def _new_iterator(reference: Callable[[], Any]) -> Any:
     loader = reference()
 
     def warn(text: str) -> None:
-        if (states := _loaders.get(reference())) is not None:
+        states = _loaders.get(reference())
+        if states is not None:
             states.feed.warn(text)
 
     dataset = ExactStream(loader.dataset, warn) if isinstance_by_name(loader.dataset, STREAM) else loader.dataset
@@ -215,16 +222,19 @@ class _LoaderStates(LoaderPosition):
     def __init__(self, loader: Any, feed: BatchTracker) -> None:
         if loader._iterator is not None:
             _follow_iterators_like(loader._iterator, feed.warn)
-        self.feed, self._loader = feed, weakref.ref(loader)
+        self.feed = feed
+        self._loader = weakref.ref(loader)
         self._states: dict[int, _StateAfterBatch] = {}
         started = loader._iterator is not None and not loader._initial_iter_for_state_dict
         self._early: Callable[[], Any] = weakref.ref(loader._iterator) if started else lambda: None
         _loaders[loader] = self
-        self.generator, self._restored_generator = loader.generator, None
+        self.generator = loader.generator
+        self._restored_generator = None
         is_restored = "_get_iterator" in vars(loader)
         STATEFUL_LOADER.replace(loader, state_dict=self._state_dict, _get_iterator=self._first_iterator)
         if loader._initial_iter_for_state_dict and isinstance_by_name(loader.dataset, STREAM) and not is_restored:
-            loader.load_state_dict(type(loader).state_dict(loader))  # an early state_dict has made an iterator without our stream
+            # An early state_dict has made an iterator without our stream.
+            loader.load_state_dict(type(loader).state_dict(loader))
 
     def _first_iterator(self) -> Any:
         loader: Any = self._loader()
@@ -253,7 +263,8 @@ class _LoaderStates(LoaderPosition):
 
     def lagging_state(self) -> _StateAfterBatch | None:
         """Return the loader as training has left it, or None if it has not moved since."""
-        may_move = self.feed.threaded and not self.feed.only_whole_passes  # else only the loader itself knows that its pass has ended
+        # Else only the loader itself knows that its pass has ended.
+        may_move = self.feed.threaded and not self.feed.only_whole_passes
         return self._states.get(self.feed.used()) if may_move or self.feed.used() < self.feed.handed_out else None
 
     def _state_dict(self) -> Any:
@@ -319,12 +330,14 @@ def _epochs(loader: Any) -> dict[str, Any]:
 
 def begin_restored_epoch(loader: Any, state: Mapping[str, Any]) -> None:
     """Create the iterator of a loader that has loaded ``state``. Call it before restoring the global generators, because that draws."""
-    for name, epoch in state.get(_EPOCHS, {}).items():  # the script calls set_epoch too late for this iterator
+    # The script calls set_epoch too late for this iterator.
+    for name, epoch in state.get(_EPOCHS, {}).items():
         if name in (holders := _epoch_holders(loader)):
             holders[name].set_epoch(epoch)
     if can_follow(loader) and "_get_iterator" not in vars(loader):
         STATEFUL_LOADER.replace(loader, _get_iterator=partial(_new_iterator, weakref.ref(loader)))
-    with restrict_pickle(False):  # it may read samples. The guard has its own hook where torchdata loads state
+    # It may read samples. The guard has its own hook where torchdata loads state.
+    with restrict_pickle(False):
         loader.state_dict()
 
 

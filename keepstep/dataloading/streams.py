@@ -28,12 +28,14 @@ from keepstep.state.parts import get_random_state, set_random_state
 COMPARED = 32  # samples after a seek, at least
 _BYTES_PER_SAMPLE = 256  # a larger memory takes longer to check, so its anchors are further apart
 _KEY = "keepstep"
-# The operations whose mistakes show right after a seek. A mix of sources might show them much later.
+# The operations whose mistakes show right after a seek. A mix of sources might show them much
+# later.
 _SEEKING = {"ExamplesIterable", "SelectColumnsIterable"} | {
     f"{kind}ExamplesIterable" for kind in ("Arrow", "RebatchedArrow", "Mapped", "Filtered", "Formatted", "Step", "Skip")
 }
 _SHUFFLING = {"BufferShuffledExamplesIterable", "InterleavedShardsExamplesIterable"}
-_KNOWN_SHUFFLES = ("5.1.", "5.2.")  # the versions of datasets that shuffle in rounds, as far as we have tested
+# The versions of datasets that shuffle in rounds, as far as we have tested.
+_KNOWN_SHUFFLES = ("5.1.", "5.2.")
 DIFFERS = (
     "The stream of {name} gave other samples than before the restart, so some may now be skipped or repeated. Pass a seed to shuffle, "
     "keep its files unchanged, and move random augmentation from map to the loader's collate_fn"
@@ -65,7 +67,9 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
     """Stands in for ``dataset`` in a loader. Each worker has its own copy. A loaded state applies to the next pass only."""
 
     def __init__(self, dataset: Any, warn: Callable[[str], None] | None = None) -> None:
-        self._dataset, self._warn, self._seeks = dataset, warn, can_seek(dataset)
+        self._dataset = dataset
+        self._warn = warn
+        self._seeks = can_seek(dataset)
         self._loaded: dict[str, Any] | None = None
         self._origin: Any = None  # the dataset's state at sample 0, if the pass began midway
         self._count = self._checksum = 0
@@ -87,22 +91,26 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
         self._loaded = state
 
     def __iter__(self) -> Iterator[Any]:
-        state, self._loaded = self._loaded or {}, None
+        state = self._loaded or {}
+        self._loaded = None
         fresh = (state or self._dataset._starting_state_dict, 0, 0, list[Any]())
         self._origin, self._count, self._checksum, self._anchors = json.loads(state[_KEY]) if _KEY in state else fresh
         return self._continued()
 
     def _continued(self) -> Iterator[Any]:
-        goal, memory = (self._count, self._checksum), _digest_functions(self._dataset) if self._seeks else None
+        goal = (self._count, self._checksum)
+        memory = _digest_functions(self._dataset) if self._seeks else None
         self._seeks = memory is not None
         for failed_seeks, anchor in enumerate([*self._anchors[: self._seeks], [0, 0, self._origin]]):
             if not anchor[0] and goal[0] > 2 * COMPARED:
                 print(f"keepstep: The stream cannot seek exactly, so this restart reads {goal[0]} samples again", flush=True)
             samples = self._read(anchor, memory)
-            # An old state may not even load into a changed stream. Any other error comes again when we read from the start.
+            # An old state may not even load into a changed stream. Any other error comes again when
+            # we read from the start.
             with suppress(Exception) if anchor[0] else nullcontext():
                 _discard(samples, goal[0] - anchor[0])
-            if (self._count, self._checksum) == goal and (self._checksum or not failed_seeks):  # 0: the checksum saw nothing
+            # 0: the checksum saw nothing.
+            if (self._count, self._checksum) == goal and (self._checksum or not failed_seeks):
                 break
         else:
             if self._warn:
@@ -111,7 +119,8 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
 
     def _read(self, anchor: list[Any], memory: tuple[int, int] | None) -> Iterator[Any]:
         self._count, self._checksum, state = anchor
-        self._anchors, before = [anchor], None
+        self._anchors = [anchor]
+        before = None
         distance = max(COMPARED, memory[1] // _BYTES_PER_SAMPLE if memory else 0)
         for sample in _samples_from(self._dataset, state):
             is_due = self._seeks and self._count + 1 >= self._anchors[-1][0] + distance

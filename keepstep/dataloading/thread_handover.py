@@ -16,7 +16,8 @@ from typing import Any
 
 from keepstep.patches.data import PREFETCH_QUEUES
 
-ArrivalCallback = Callable[[int, bool], None]  # takes the number of a batch, and whether it must be the newest so far
+# Takes the number of a batch, and whether it must be the newest so far.
+ArrivalCallback = Callable[[int, bool], None]
 _TAG = "_keepstep_batches"
 
 
@@ -45,7 +46,10 @@ def _patch_queues() -> None:
     PREFETCH_QUEUES.check(Queue=Queue, Future=Future)
     queue: Any = Queue
     future: Any = Future
-    put, get, set_result, result = queue._put, queue._get, future.set_result, future.result
+    put = queue._put
+    get = queue._get
+    set_result = future.set_result
+    result = future.result
 
     # A queue calls these two while it holds its lock.
     def tagged_put(self: Any, item: Any) -> None:

@@ -21,8 +21,13 @@ from keepstep.diagnostics.script_analysis import ScriptAnalysis
 from keepstep.state import arrays
 from keepstep.state.arrays import isinstance_by_name
 
-PER_PART, PER_VARIABLE, IN_VARIABLES = 30_000, 4000, 30_000  # objects that one walk visits
-LONG, OF_LONG = 2000, 16  # a longer container is data, and we look at only a few of its items
+# Objects that one walk visits.
+PER_PART = 30_000
+PER_VARIABLE = 4000
+IN_VARIABLES = 30_000
+# A longer container is data, and we look at only a few of its items.
+LONG = 2000
+OF_LONG = 16
 _GENERATORS = ("random.Random", "numpy.random.Generator", "numpy.random.RandomState", "torch.Generator")
 _MODULE_FIELDS = ("_parameters", "_buffers", "_modules")
 _INTERNAL = {*_MODULE_FIELDS, "_non_persistent_buffers_set"}
@@ -44,7 +49,8 @@ class CandidateLocation(NamedTuple):
 
     path: str  # as the user would write it
     holder: str  # the start of the path that the user would pass to run.restore
-    keys: tuple[str, ...] = ()  # in terms of ``ScriptAnalysis``: the last variable or attribute, and the string keys after it
+    # In terms of ``ScriptAnalysis``: the last variable or attribute, and the string keys after it.
+    keys: tuple[str, ...] = ()
     variable: str = ""  # at the start of the path; empty if a part is there
     library: bool = False  # a library's code manages it
 
@@ -62,7 +68,8 @@ class ObjectWalker:
     def __init__(self, script: ScriptAnalysis, in_trainer: bool) -> None:
         self.found: list[StateCandidate] = []
         self.in_parts: set[int] = set()  # ids of all that the parts reach
-        self._script, self.in_trainer = script, in_trainer
+        self._script = script
+        self.in_trainer = in_trainer
         self._seen: set[int] = set()
         self._kept: list[Any] = []  # so that no id is used twice
         self._left_out: set[int] = set()
@@ -78,10 +85,12 @@ class ObjectWalker:
         for owner in owners:
             self._seen.discard(id(owner))
             self._walk(CandidateLocation("", ""), owner, PER_PART)
-            for held in fields_of(owner).values():  # the walk does not enter a library's trainer, which may hold a reference model
+            # The walk does not enter a library's trainer, which may hold a reference model.
+            for held in fields_of(owner).values():
                 if isinstance_by_name(held, "torch.nn.Module"):
                     self._walk(CandidateLocation("", ""), held, PER_PART)
-        self._left_out, self.found = {id(found.value) for found in self.found if found.kind is not CandidateKind.NUMBER}, []
+        self._left_out = {id(found.value) for found in self.found if found.kind is not CandidateKind.NUMBER}
+        self.found = []
         for name, part in parts.items():
             self._seen -= {id(part)} - {id(owner) for owner in owners}
             self._walk(CandidateLocation(name, name), part, PER_PART)
@@ -95,7 +104,8 @@ class ObjectWalker:
                 self._left -= self._walk(place, value, max(OF_LONG, min(PER_VARIABLE, self._left)))
 
     def _walk(self, start: CandidateLocation, root: Any, limit: int) -> int:
-        todo, count = deque([(start, root)]), 1
+        todo = deque([(start, root)])
+        count = 1
         while todo:
             place, value = todo.popleft()
             self._kept.append(value)
@@ -143,7 +153,8 @@ class ObjectWalker:
         elif kind is FunctionType:
             for file in user_files(value):
                 self._script.read(file)
-        elif hasattr(kind, "__next__") and kind.__module__ in ("builtins", "itertools"):  # such as a generator, which may read a loader
+        elif hasattr(kind, "__next__") and kind.__module__ in ("builtins", "itertools"):
+            # Such as a generator, which may read a loader.
             yield from ((place, item) for item in _held_by(value) if is_data_source(item) or hasattr(type(item), "__next__"))
         elif kind.__module__.startswith("keepstep."):
             return
@@ -163,14 +174,16 @@ class ObjectWalker:
             yield from self._object(place, value)
 
     def _object(self, place: CandidateLocation, value: Any) -> Iterator[tuple[CandidateLocation, Any]]:
-        kind, fields = type(value), fields_of(value)
+        kind = type(value)
+        fields = fields_of(value)
         names = {base.__name__ for base in kind.__mro__}
         files = user_files(kind)
         for file in files:
             self._script.read(file)
         if names & {"Metric", "_BaseDataLoaderIter"}:
             return
-        if place.path in self._script.iterated and not (files or is_data_source(value)):  # such as a progress bar around a loader
+        # Such as a progress bar around a loader.
+        if place.path in self._script.iterated and not (files or is_data_source(value)):
             yield from ((place, item) for item in fields.values() if is_data_source(item))
         is_module = isinstance_by_name(value, "torch.nn.Module")
         if is_module:
@@ -180,7 +193,8 @@ class ObjectWalker:
             fields = {
                 key: item for key, item in fields.items() if key in ("optimizer", "optim", "param_groups") or (files and key != "state")
             }
-        elif isinstance_by_name(value, "tf_keras.Model"):  # its counters of batches are variables that it does not track
+        elif isinstance_by_name(value, "tf_keras.Model"):
+            # Its counters of batches are variables that it does not track.
             tracked = sys.modules["tensorflow"].train.TrackableView.children(value)
             fields = {key: item for key, item in fields.items() if key in tracked or not arrays.is_variable(item)}
         elif is_data_source(value):
@@ -231,4 +245,5 @@ def is_data_source(value: Any) -> bool:
 
 def _held_by(iterator: Any) -> list[Any]:
     held = gc.get_referents(iterator)
-    return held + gc.get_referents(*(one for one in held if type(one) is FrameType))  # in Python 3.10, a generator has only its frame
+    # In Python 3.10, a generator has only its frame.
+    return held + gc.get_referents(*(one for one in held if type(one) is FrameType))

@@ -30,7 +30,8 @@ from keepstep.state.parts import get_part_state
 from keepstep.state.rank_local import RankLocalState
 
 SAMPLES = 128  # unsaved arrays that we read for each part or variable
-_NOT_STATE = ("settings", "prefetching", "interval")  # attached notes whose numbers could equal a counter by chance
+# Attached notes whose numbers could equal a counter by chance.
+_NOT_STATE = ("settings", "prefetching", "interval")
 SnapshotTrees = tuple[dict[str, Any], RankLocalState]  # from Adapter.capture
 
 
@@ -56,7 +57,10 @@ class StateInspection:
         in_place: Collection[str],
     ) -> None:
         self._dropped = script.dropped - {*in_place}
-        self._script, self._walk, self._parts, self._listed = script, walk, parts, listed
+        self._script = script
+        self._walk = walk
+        self._parts = parts
+        self._listed = listed
         self._shared, self._own = trees or ({}, RankLocalState())
         self._part_ids = {id(part) for part in parts.values()}
         weights = (found.value for found in walk.found if self._is_weight_of_part(found))
@@ -81,7 +85,8 @@ class StateInspection:
         return {id(weight) for found in self._walk.found if found.kind is CandidateKind.OPTIMIZER for weight in _weights_of(found.value)}
 
     def _index(self, names: Iterable[str]) -> SavedStateIndex:
-        # A restart does not change every plain tree in place, so the script must take the restored one.
+        # A restart does not change every plain tree in place, so the script must take the restored
+        # one.
         names = [name for name in names if not (name in self._dropped and advice.is_tree(self._parts[name]))]
         rest = [tree for key, tree in self._own.attached.items() if key not in _NOT_STATE]
         return SavedStateIndex([*rest, *(states.get(name) for name in names for states in (self._shared, self._own.parts))])
@@ -90,10 +95,12 @@ class StateInspection:
         """Yield what may be state and is not obviously saved."""
         read: Counter[str] = Counter()
         for found in self._walk.found:
-            value, place = found.value, found.place
+            value = found.value
+            place = found.place
             if id(value) in self._listed or (id(value) in self._part_ids and not advice.is_tree(value)):
                 continue
-            if found.kind is CandidateKind.ARRAY and self._is_in_restored_tree(found):  # reading it would wait for its device
+            # Reading it would wait for its device.
+            if found.kind is CandidateKind.ARRAY and self._is_in_restored_tree(found):
                 continue
             if found.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
                 if _is_lazy(value) or _is_padding(value) or not self._may_be_state(found) or self._all.shares_memory(value):
@@ -128,12 +135,15 @@ class StateInspection:
 
     def changed(self, found: StateCandidate, before: ObjectMark, now: ObjectMark, steps: int) -> bool:
         """Whether training has carried the object on to another value in the last ``steps`` steps."""
-        script, place, kept = self._script, found.place, before.owner() is found.owner
+        script = self._script
+        place = found.place
+        kept = before.owner() is found.owner
         if found.kind is CandidateKind.NUMBER:
             if not self._is_carried(found) or before.value == now.value or now.value != now.value or _is_time(now.value, before.at):
                 return False
             counts = isinstance(now.value, int) and now.value - before.value == steps and script.reset.isdisjoint(place.keys)
-            return (counts or self._steers(found)) and script.divisors.isdisjoint(place.keys)  # a divisor belongs to a mean
+            # A divisor belongs to a mean.
+            return (counts or self._steers(found)) and script.divisors.isdisjoint(place.keys)
         if found.kind not in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
             return (
                 kept
@@ -153,7 +163,9 @@ class StateInspection:
 
     def is_saved(self, found: StateCandidate, before: ObjectMark | None, now: ObjectMark) -> bool:
         """Whether a restart gets the object back: from the snapshot, or because the script computes it from ``run.steps``."""
-        script, value, place = self._script, found.value, found.place
+        script = self._script
+        value = found.value
+        place = found.place
         in_part = id(value) in self._walk.in_parts if found.kind is not CandidateKind.NUMBER else not place.variable
         saved = self._all if in_part else self._handmade
         if found.kind is CandidateKind.OPTIMIZER:
@@ -176,7 +188,8 @@ class StateInspection:
             assert before is not None
             fields = {key: one for key, one in _state_fields(value).items() if not trees_equal(before.value.get(key), now.value[key])}
             return any(self._holds(saved, key, one) for key, one in fields.items())
-        # A copy of saved weights is made again, but an optimizer would go on from its own stale ones.
+        # A copy of saved weights is made again, but an optimizer would go on from its own stale
+        # ones.
         may_be_copy = id(value) not in self._trained and (found.kind is CandidateKind.WEIGHT or not self._is_carried(found))
         return (self._all if may_be_copy else self._handmade).has_values(value)
 
@@ -189,7 +202,9 @@ class StateInspection:
         )
 
     def _has_position(self, found: StateCandidate) -> bool:
-        value, place, fields = found.value, found.place, fields_of(found.value)
+        value = found.value
+        place = found.place
+        fields = fields_of(found.value)
         if self._walk.in_trainer or self._script.from_restore & {*place.keys, place.variable}:
             return True
         if isinstance_by_name(value, "keepstep.data.Batches"):
@@ -258,7 +273,8 @@ def _is_padding(array: Any) -> bool:
 
 
 def _is_global(generator: Any) -> bool:
-    numpy, torch = sys.modules.get("numpy.random"), sys.modules.get("torch")
+    numpy = sys.modules.get("numpy.random")
+    torch = sys.modules.get("torch")
     known = (getattr(random.getstate, "__self__", None), numpy and numpy.rand.__self__, torch and torch.default_generator)
     of_devices = getattr(torch.get_device_module(kind), "default_generators", ()) if torch and (kind := accelerator_type()) else ()
     return any(generator is one for one in (*known, *of_devices))

@@ -16,7 +16,9 @@ from typing import Any
 from keepstep.common.script_loops import reads_steps
 from keepstep.common.user_code import UserFrame
 
-FILES, FILE_CHARS = 40, 200_000  # of the user's source that we read
+# Of the user's source that we read.
+FILES = 40
+FILE_CHARS = 200_000
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _LOOPS = (ast.For, ast.While)
 # The frameworks' methods that ignore the old contents of an array or a generator.
@@ -79,7 +81,8 @@ class ScriptAnalysis:
             local = _locals(list(ast.walk(function)))
             effects = _StatementEffects(function.body)
             self.carried |= effects.carried - local
-            self.overwritten |= (effects.overwritten & effects.in_place) - local  # an assignment may run only once
+            # An assignment may run only once.
+            self.overwritten |= (effects.overwritten & effects.in_place) - local
 
     def _read_use(self, node: ast.AST) -> None:
         match node:
@@ -101,9 +104,13 @@ class ScriptAnalysis:
         for node in sorted(statements, key=lambda node: node.lineno):
             targets, value = _assignment(node)
             if isinstance(node, ast.Expr) and not _calls_restore(node):
-                targets, value = [_key(node.value)], node.value  # as in generator.manual_seed(run.steps)
-            elif isinstance(node, ast.For) and node not in loops:  # it fast-forwards a scheduler or an iterator
-                targets, value = [key for statement in node.body for key in _keys(statement)], node.iter
+                # As in generator.manual_seed(run.steps).
+                targets = [_key(node.value)]
+                value = node.value
+            elif isinstance(node, ast.For) and node not in loops:
+                # It fast-forwards a scheduler or an iterator.
+                targets = [key for statement in node.body for key in _keys(statement)]
+                value = node.iter
             if value is not None and self._mentions_steps(value, variables):
                 self.from_steps.update(filter(None, targets))
             elif value is not None and (_calls_restore(value) or self.from_restore & _keys(value)):
@@ -125,7 +132,8 @@ class _StatementEffects:
     def __init__(self, body: Iterable[ast.AST]) -> None:
         self.constants: set[str] = set()
         self.in_place: set[str] = set()
-        self._needs: dict[str, set[str]] = {}  # key -> those whose values from before the pass it depends on
+        # Key -> those whose values from before the pass it depends on.
+        self._needs: dict[str, set[str]] = {}
         self._always: set[str] = set()
         self._aliases: dict[str, str] = {}  # loop variable -> what it is an item of
         self._read(body, None)
@@ -144,12 +152,14 @@ class _StatementEffects:
             elif not isinstance(node, (*_FUNCTIONS, ast.ClassDef, ast.Lambda)):
                 self._read(ast.iter_child_nodes(node), guards)
                 targets, value = _assignment(node)
-                if isinstance(node, ast.Assign) and _is_fetch(node.value):  # a new batch, whatever the old one was
+                # A new batch, whatever the old one was.
+                if isinstance(node, ast.Assign) and _is_fetch(node.value):
                     self._set(targets, set(), None if guards is None else set())
                 elif value is not None:
                     self._set(targets, _keys(value), guards)
                     self.constants.update(targets if isinstance(value, ast.Constant) and not isinstance(node, ast.AugAssign) else ())
-                if (change := _find_in_place_change(node)) is not None:
+                change = _find_in_place_change(node)
+                if change is not None:
                     key, read = change
                     owner = self._aliases.get(key, key)
                     self.in_place.add(owner)
@@ -159,7 +169,8 @@ class _StatementEffects:
         """Neither branch sees what the other one sets."""
         before = dict(self._needs)
         self._read(node.body, guards)
-        first, self._needs = self._needs, before
+        first = self._needs
+        self._needs = before
         self._read(node.orelse, guards)
         self._needs |= {key: needs | self._needs.get(key, set()) for key, needs in first.items()}
 
@@ -218,8 +229,10 @@ def _find_in_place_change(node: ast.AST) -> tuple[str, set[str]] | None:
         return _key(node.target), _keys(node)
     if not (isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)):
         return None
-    name, arguments = node.func.attr, {key for argument in (*node.args, *node.keywords) for key in _keys(argument)}
-    if out := [keyword.value for keyword in node.keywords if keyword.arg == "out"]:
+    name = node.func.attr
+    arguments = {key for argument in (*node.args, *node.keywords) for key in _keys(argument)}
+    out = [keyword.value for keyword in node.keywords if keyword.arg == "out"]
+    if out:
         return _key(out[0]), {key for argument in node.args for key in _keys(argument)}
     if name in _OVERWRITES:
         return _key(node.func.value), arguments

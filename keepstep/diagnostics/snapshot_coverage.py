@@ -52,7 +52,8 @@ class SavedStateIndex:
     def shares_memory(self, array: Any) -> bool:
         if is_torch_tensor(array) and id(arrays.local_shard(array)) in self._arrays:
             return True
-        if (span := arrays.memory_span(array)) is None:
+        span = arrays.memory_span(array)
+        if span is None:
             return False
         device, start, end = span
         before = bisect_left(self._spans, (device, end, 0))

@@ -31,20 +31,29 @@ class UnsavedStateWatch:
     ``in_place`` names the plain parts that a restart fills in place. It may shrink."""
 
     def __init__(self, framework: FrameworkAdapter, warn: Callable[[str, str], None], step: int, in_place: Collection[str] = ()) -> None:
-        self._framework, self._warn, self._start, self._in_place = framework, warn, step, in_place
-        self.owners: list[Any] | None = None  # objects whose attributes a callback of ours saves; None in a plain loop
+        self._framework = framework
+        self._warn = warn
+        self._start = step
+        self._in_place = in_place
+        # Objects whose attributes a callback of ours saves; None in a plain loop.
+        self.owners: list[Any] | None = None
         self._step = step  # the newest finished one
         self._script = ScriptAnalysis()
         self._marks: dict[str, ObjectMark] = {}
-        self._looked, self._looked_at, self._next = 0, 0.0, 0
+        self._looked = 0
+        self._looked_at = 0.0
+        self._next = 0
         self._first = step + (2 if step else 1)  # a restart's first step has no time to lose
-        self._optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # with the first step that each trained
-        self._new_optimizer, self._extra_looks = False, EXTRA_LOOKS
+        # With the first step that each trained.
+        self._optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+        self._new_optimizer = False
+        self._extra_looks = EXTRA_LOOKS
         self._warned: set[str] = set()
 
     def step_finished(self) -> None:
         self._step += 1
-        if self._step == self._start + 1:  # its optimizers include those of a loop before this stage
+        # Its optimizers include those of a loop before this stage.
+        if self._step == self._start + 1:
             return
         for optimizer in self._framework.stepped_optimizers():
             if optimizer not in self._optimizers:
@@ -58,10 +67,13 @@ class UnsavedStateWatch:
             return
         try:
             self._look(step, parts, trees)
-        except Exception as error:  # the script's objects can be anything, and a check must not end training
+        except Exception as error:
+            # The script's objects can be anything, and a check must not end training.
             print(f"keepstep: Could not check at step {step} that all state is saved: {error!r}", file=sys.stderr, flush=True)
-            self._next, self._new_optimizer = 16 * step, False
-        self._looked, self._looked_at = step, time.monotonic()
+            self._next = 16 * step
+            self._new_optimizer = False
+        self._looked = step
+        self._looked_at = time.monotonic()
 
     def _is_due(self, step: int) -> bool:
         return step >= self._next or self._new_optimizer or time.monotonic() - self._looked_at > LONGEST_GAP_S
@@ -88,7 +100,9 @@ class UnsavedStateWatch:
         self._next = self._start + (step - self._start) * (2 if len(walk) < LARGE else 16) if self._looked else 0
         listed = self._framework.saved_variables(parts)
         look = StateInspection(self._script, walk, parts, trees, {id(variable) for variable in listed}, self._in_place)
-        before, self._marks, lost = self._marks, {}, []
+        before = self._marks
+        self._marks = {}
+        lost = []
         for found in look.candidates():
             self._marks[found.place.path] = now = mark_object(found)
             if trees is not None and self._is_lost(look, found, before.get(found.place.path), now, step):
@@ -100,13 +114,16 @@ class UnsavedStateWatch:
                 self._warn(key, text)
 
     def _is_lost(self, look: StateInspection, found: StateCandidate, before: ObjectMark | None, now: ObjectMark, step: int) -> bool:
-        if found.kind is CandidateKind.OPTIMIZER and found.value in self._optimizers:  # we saw it train
+        # We saw it train.
+        if found.kind is CandidateKind.OPTIMIZER and found.value in self._optimizers:
             place = found.place
             is_new = before is None or before.owner() is not found.value
-            is_attribute = place.path != place.variable and not place.library  # a method may create one at each step
+            # A method may create one at each step.
+            is_attribute = place.path != place.variable and not place.library
             if (is_new and is_attribute) or not self._script.overwritten.isdisjoint(place.keys):
                 return False
-            # One without state is lost only if a restart would come up with the one that it replaced.
+            # One without state is lost only if a restart would come up with the one that it
+            # replaced.
             late = is_new and self._optimizers[found.value] > max(self._looked, self._start + 2)
             return (late and bool(found.place.variable)) or not look.is_saved(found, before, now)
         changed = look.is_looped_over(found) or (before is not None and look.changed(found, before, now, step - self._looked))

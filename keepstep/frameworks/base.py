@@ -31,7 +31,8 @@ class FrameworkAdapter(ABC):
 
     device: Any = None  # becomes ``run.device``
     strategy: Any = None  # becomes ``run.strategy``
-    store: KeyValueStore | None = None  # where ranks agree on snapshots; None: each rank decides alone
+    # Where ranks agree on snapshots; None: each rank decides alone.
+    store: KeyValueStore | None = None
     queue: DeviceQueue | None = None  # set it if the host runs ahead of its device
     can_reapply = False  # it implements ``reapply``
     may_profile = False  # a trial may call ``trace_operations`` in this rank

@@ -10,8 +10,12 @@ from statistics import fmean
 from typing import NamedTuple
 
 STEP_MARK = "keepstep_step"  # the name of the event that covers a step
-HOST, GPU, STREAM = "/host:CPU", "/device:GPU", "Stream"  # how the planes and lines of an XProf trace begin
-# Kernels of GPUs, operations of TensorFlow, and instructions of XLA, which JAX may name after its own functions.
+# How the planes and lines of an XProf trace begin.
+HOST = "/host:CPU"
+GPU = "/device:GPU"
+STREAM = "Stream"
+# Kernels of GPUs, operations of TensorFlow, and instructions of XLA, which JAX may name after its
+# own functions.
 _COLLECTIVE = re.compile(
     r"\b[nr]ccl|^(?!.*fusion)(collective|(ragged.)?all.?(reduce|gather|to.all)|reduce.scatter|p(sum|max|min|permute|broadcast))", re.I
 )
@@ -59,7 +63,8 @@ def _clip_to_steps(steps: Sequence[TraceSpan], operations: Sequence[TraceEvent])
 
 def _covered_time(spans: Sequence[TraceSpan]) -> float:
     """Return the time that at least one span covers."""
-    total, reached = 0.0, float("-inf")
+    total = 0.0
+    reached = float("-inf")
     for start, end in sorted(spans):
         total += max(0.0, end - max(start, reached))
         reached = max(reached, end)

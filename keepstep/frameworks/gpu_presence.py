@@ -63,12 +63,15 @@ def require_gpus(framework: str, seen: int, reason: Callable[[], str] = str, sha
     if given is None or seen >= max(1, given.gpus // shares):
         return
     chosen = {name: value for name, value in _visibility_variables(os.environ).items() if value != given.visible.get(name)}
-    if chosen and (seen or any(value.strip() in ("", "-1") for value in chosen.values())):  # the user wants fewer GPUs, or none
+    # The user wants fewer GPUs, or none.
+    if chosen and (seen or any(value.strip() in ("", "-1") for value in chosen.values())):
         return
     sees = f"{framework} sees {seen} GPUs, but resources.gpus_per_node is {given.gpus}"
-    if problem := find_node_problem():
+    problem = find_node_problem()
+    if problem:
         raise GpusMissing(f"{problem}. {sees}")
-    if seen or not _trains_with(framework):  # it leaves some out, or only loads data for another framework
+    # It leaves some out, or only loads data for another framework.
+    if seen or not _trains_with(framework):
         return
     remedy = _UNSUITED.format(framework=framework) if _ask_drivers() else _NO_DRIVER
     if chosen:
@@ -87,10 +90,12 @@ def find_node_problem() -> str:
     given = read_gpu_assignment()
     if given is None or not (answers := _ask_drivers()):
         return ""
-    if counts := [int(answer) for answer in answers if answer.isdecimal()]:
+    counts = [int(answer) for answer in answers if answer.isdecimal()]
+    if counts:
         return f"{NODE_LACKS_GPUS}: it finds only {max(counts)} of {given.gpus} GPUs" if max(counts) < given.gpus else ""
     found = find_fault(f"CUDA {answers[0]}")
-    of_the_job = found is not None and found.fault is GpuFault.USER and not answers[0].startswith(NO_DEVICE)  # its own libraries
+    # Its own libraries.
+    of_the_job = found is not None and found.fault is GpuFault.USER and not answers[0].startswith(NO_DEVICE)
     return "" if of_the_job else f"{NODE_LACKS_GPUS} with {answers[0]}"
 
 
@@ -106,7 +111,8 @@ def _ask(vendor: GpuVendor, env: dict[str, str]) -> str:
     library, *functions = vendor.driver
     loaded = re.search(rf"/\S*/{re.escape(library)}\S*$", Path("/proc/self/maps").read_text(errors="replace"), re.MULTILINE)
     program = Path(__file__).parents[1] / "accelerators" / "driver_probe.py"
-    command = [sys.executable, "-IS", str(program), loaded[0] if loaded else library, *functions]  # a framework may bring its own
+    # A framework may bring its own.
+    command = [sys.executable, "-IS", str(program), loaded[0] if loaded else library, *functions]
     try:
         return subprocess.run(command, env=env, capture_output=True, text=True, timeout=DRIVER_S, check=False).stdout.strip()
     except subprocess.TimeoutExpired:

@@ -74,7 +74,8 @@ def refuse_unsupported_part(name: str, part: Any) -> None:
 
 def refuse_keras_backend(subject: str) -> None:
     """Raise StateError unless Keras 3 runs on TensorFlow."""
-    if (backend := sys.modules["keras"].backend.backend()) != "tensorflow":
+    backend = sys.modules["keras"].backend.backend()
+    if backend != "tensorflow":
         raise StateError(
             f"{subject}: KeepStep cannot resume Keras on the {backend} backend, because a restart would lose the optimizer's state. "
             "Set `framework: tensorflow` and `env: {KERAS_BACKEND: tensorflow}` in the job spec"

@@ -19,11 +19,12 @@ class StrategySpec:
 
     name: str | None
     one_process: bool = False  # a single process drives all devices of a single node
-    rank_per_gpu: bool = False  # a rank drives one GPU; otherwise the ranks of a node divide its GPUs
+    # A rank drives one GPU; otherwise the ranks of a node divide its GPUs.
+    rank_per_gpu: bool = False
     always_distributed: bool = False  # even a single rank gets torchrun's variables
     caveat: str = ""  # shown when a job is submitted or planned
-    # If set, each rank gets a port of its own in every generation. Takes "host:port" of all ranks, a rank, and the roles of all ranks if
-    # they have any. Returns the rank's variables.
+    # If set, each rank gets a port of its own in every generation. Takes "host:port" of all ranks,
+    # a rank, and the roles of all ranks if they have any. Returns the rank's variables.
     peer_variables: Callable[[Sequence[str], int, Sequence[str]], dict[str, str]] | None = None
     has_roles: bool = False  # jobs must set ``roles``, and the adapter must implement ``serve``
     adapter: str | None = None  # instead of the framework's
@@ -63,26 +64,32 @@ class FrameworkSpec:
     # Libraries that the launcher also preloads if the program imports them. They must do no harm
     # to a program that never reaches that import.
     preloadable: tuple[str, ...] = ()
-    after_fork: str | None = None  # "module:function" that renews, for each job, what the import in a warm launcher has fixed
+    # "module:function" that renews, for each job, what the import in a warm launcher has fixed.
+    after_fork: str | None = None
     rendezvous_store: bool = False  # torch's store listens before the ranks start
-    environment: Mapping[str, str] = field(default_factory=dict)  # defaults for the ranks of every job: plain ones may use it too
+    # Defaults for the ranks of every job: plain ones may use it too.
+    environment: Mapping[str, str] = field(default_factory=dict)
     reserved: tuple[str, ...] = ()  # variables that jobs must not set
-    # Top-level modules, each with the prefixes of variables that it reads only while it is imported. A script that sets one before its own
-    # import gets a new interpreter, unless the variable is in ``read_later``.
+    # Top-level modules, each with the prefixes of variables that it reads only while it is
+    # imported. A script that sets one before its own import gets a new interpreter, unless the
+    # variable is in ``read_later``.
     read_at_import: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     read_later: tuple[str, ...] = ()  # or not worth seconds of every start
-    # Parts of "function (file:line)" in a stack. A rank whose innermost frame is in ``waits`` can only wait for other ranks. One of
-    # ``may_wait`` below the user's code suggests it: enough to blame another rank, but these packages also write checkpoints and read data.
+    # Parts of "function (file:line)" in a stack. A rank whose innermost frame is in ``waits`` can
+    # only wait for other ranks. One of ``may_wait`` below the user's code suggests it: enough to
+    # blame another rank, but these packages also write checkpoints and read data.
     waits: tuple[str, ...] = ()
     may_wait: tuple[str, ...] = ()
     shared_gpus: str = ""  # shown for a job with more ranks than GPUs
-    runtime: str | None = None  # part of the path of a native library that runs collectives without a Python frame
+    # Part of the path of a native library that runs collectives without a Python frame.
+    runtime: str | None = None
     errors: FrameworkErrors = FrameworkErrors()
     advice: BottleneckAdvice = BottleneckAdvice()
     # Only for a trainer.
     base: str | None = None  # the framework that it runs on. They share a warm launcher
     packages: tuple[str, ...] = ()  # that a runtime needs besides ``module``
-    libraries: tuple[str, ...] = ()  # modules that training imports if they are installed, even if the script does not
+    # Modules that training imports if they are installed, even if the script does not.
+    libraries: tuple[str, ...] = ()
 
 
 KERAS_3_FIT = "Keras 3 cannot run `model.fit` on several workers. Use `import tf_keras as keras`, or write your own training loop"
@@ -244,7 +251,8 @@ FRAMEWORKS = BASES | {
     ),
     "lightning": replace(_TRAINER, title="Lightning", extra="lightning", packages=("lightning",), libraries=("keepstep.lightning",)),
 }
-WARMABLE = tuple(name for name, row in BASES.items() if row.preload)  # a node can keep a warm launcher for these
+# A node can keep a warm launcher for these.
+WARMABLE = tuple(name for name, row in BASES.items() if row.preload)
 LOST_PEER_ABORTS = tuple(text for row in BASES.values() for text in row.errors.lost_peer_aborts)
 
 

@@ -36,7 +36,8 @@ def _force_torch_fp32(torch: Any) -> None:
         return entered
 
     FP32_STUDY.check(torch=torch)
-    FP32_STUDY.wrap(torch.autocast, __enter__=enter_disabled)  # not __init__, because decorators exist already
+    # Not __init__, because decorators exist already.
+    FP32_STUDY.wrap(torch.autocast, __enter__=enter_disabled)
 
 
 def _force_keras_fp32(keras: Any) -> None:
@@ -98,7 +99,8 @@ def prepare_comparison(trial: TrialConfig, may_seed: bool) -> None:
 def find_fp32_problem(parts: Mapping[str, Any]) -> str | None:
     """Return why an fp32 trial is no reference for the other run, or None. Call it after a step."""
     for name, part in parts.items():
-        if half := [dtype for dtype in _data_types(part) if dtype.endswith("float16")]:
+        half = [dtype for dtype in _data_types(part) if dtype.endswith("float16")]
+        if half:
             return STILL_HALF.format(name=name, dtype=half[0])
     return None if switches else UNCHANGED
 

@@ -49,7 +49,8 @@ def find_untested_libraries() -> Iterator[str]:
         library = _ALIASES.get(module, module)
         if _CALLBACKS.get(library, module) not in sys.modules:
             continue
-        if library == "deepspeed" and not getattr(sys.modules.get("deepspeed.comm"), "is_initialized", bool)():  # others import it unasked
+        # Others import it unasked.
+        if library == "deepspeed" and not getattr(sys.modules.get("deepspeed.comm"), "is_initialized", bool)():
             continue
         oldest, newest = SUPPORTED[library]
         version = getattr(sys.modules.get(module), "__version__", None)

@@ -76,7 +76,8 @@ def _find_free_port() -> str:
 
 def _check_size(launch: LaunchCommand) -> None:
     """Raise BadCommand unless the tool asks for the job's ranks. After the job has shrunk, its full size counts too."""
-    config, given = read_environment(), read_gpu_assignment()
+    config = read_environment()
+    given = read_gpu_assignment()
     per_node = config.place.local_world_size
     gpus = given.gpus if given else 0
     try:
@@ -91,7 +92,8 @@ def _match_ranks(parse: Callable[[], LaunchCommand | None]) -> LaunchCommand | N
         launch = parse()
         assert launch is not None
         _check_size(launch)
-    except BadCommand as problem:  # the tool must not run in here, or its errors would name this as their cause
+    except BadCommand as problem:
+        # The tool must not run in here, or its errors would name this as their cause.
         _require_single_rank(problem)
         return None
     return launch
@@ -123,7 +125,8 @@ def _launch_all(api: Any, config: Any, launch: Callable[[], Any]) -> Any:
     """Let torchrun start its own processes."""
     job = _job_variables()
     host, _, port = config.rdzv_endpoint.rpartition(":")
-    if _USES_OUR_STORE in job and port == job["MASTER_PORT"] and config.max_nodes == 1:  # our store listens there
+    # Our store listens there.
+    if _USES_OUR_STORE in job and port == job["MASTER_PORT"] and config.max_nodes == 1:
         config.rdzv_endpoint = f"{host}:{_find_free_port()}"
     config.max_restarts = 0  # only after our restart does a trainer look for its checkpoints
     try:
@@ -166,10 +169,12 @@ def _create_store(job: dict[str, str], original: Callable[..., Any], hostname: s
     is_ours = str(port) == job["MASTER_PORT"]
     if not is_ours and os.environ.get("TORCHELASTIC_RUN_ID") == job["TORCHELASTIC_RUN_ID"] and _USES_OUR_STORE in os.environ:
         before = os.environ.pop(_USES_OUR_STORE)
-        try:  # the script has chosen the port, as it does for mp.spawn, so no store listens there yet
+        # The script has chosen the port, as it does for mp.spawn, so no store listens there yet.
+        try:
             return original(hostname, port, *args, **options)
         finally:
             os.environ[_USES_OUR_STORE] = before
     store = original(hostname, port, *args, **options)
     launch = os.environ.get(LAUNCH_VARIABLE, "0")
-    return PrefixStore(f"launch-{launch}", store) if is_ours and launch != "0" else store  # it still has the addresses of earlier launches
+    # It still has the addresses of earlier launches.
+    return PrefixStore(f"launch-{launch}", store) if is_ours and launch != "0" else store

@@ -58,7 +58,8 @@ def exclusive_launch() -> Iterator[None]:
     if config.place.world_size == 1:
         yield
         return
-    outer_launch = os.environ.get(LAUNCH_VARIABLE, "none")  # a launched process may run a tool itself
+    # A launched process may run a tool itself.
+    outer_launch = os.environ.get(LAUNCH_VARIABLE, "none")
     with open(_files(config).launch_lock(config.place.rank, config.place.generation, outer_launch), "a") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -78,7 +79,8 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
         print(_EACH_RANK, file=sys.stderr, flush=True)
     earlier_barriers = _read_arrival(config, config.place.rank).barriers
     asked = command
-    command = _wait_for_node(config, asked)  # those of other ranks may differ, as with --output_dir out/$(date +%s)
+    # Those of other ranks may differ, as with --output_dir out/$(date +%s).
+    command = _wait_for_node(config, asked)
     if stable_words(command) != stable_words(asked):
         print(f"keepstep: {_OTHER_ARGUMENTS}", file=sys.stderr, flush=True)
         leave_note(_files(config).shm, config.place.rank, EventReason.VARIABLE_IGNORED, _OTHER_ARGUMENTS, _OTHER_ARGUMENTS)
@@ -88,7 +90,8 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
         kill_rank()
     if code:
         if config.place.world_size > 1:
-            _arrive(config, command)  # without waiting, because the others may wait for this process in a collective
+            # Without waiting, because the others may wait for this process in a collective.
+            _arrive(config, command)
         raise SystemExit(code if code > 0 else 128 - code)
     _wait_for_node(config, command)
 
@@ -96,7 +99,8 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
 def kill_rank() -> None:
     """Pass on the kill of a training process. The programs around it would report a user error, or go on as if it had finished."""
     config = read_environment()
-    if pid := _find_pid(config, config.place.rank):
+    pid = _find_pid(config, config.place.rank)
+    if pid:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(pid, signal.SIGKILL)
 

@@ -31,8 +31,10 @@ from keepstep.system.process_tree import adopt_orphans, end_orphans, list_childr
 NOT_STARTED = "the container did not start"
 POLL_S = 0.05
 DAEMON_CHECK_S = 1.0
-KEEP_WHILE = "KEEPSTEP_KEEP_WHILE"  # a variable of the command: its daemon may stay while this path exists
-CONTAINER_VARIABLES = "KEEPSTEP_CONTAINER_VARIABLES"  # of that daemon: what image and engine have set, as JSON
+# A variable of the command: its daemon may stay while this path exists.
+KEEP_WHILE = "KEEPSTEP_KEEP_WHILE"
+# Of that daemon: what image and engine have set, as JSON.
+CONTAINER_VARIABLES = "KEEPSTEP_CONTAINER_VARIABLES"
 MOST_FILES = 253  # Linux's limit for one message
 _CALL = f"import sys; sys.path.append({str(Path(__file__).parents[2])!r}); from keepstep.launcher.container import {{0}}; {{0}}()"
 
@@ -64,7 +66,8 @@ def _arguments(function: str) -> tuple[str, ...]:
 
 def run_on_host() -> NoReturn:
     file, *command = sys.argv[1:]
-    container, files = ContainerCommand(**json.loads(Path(file).read_text())), _inherited_files()
+    container = ContainerCommand(**json.loads(Path(file).read_text()))
+    files = _inherited_files()
     env = container.drop_hidden(os.environ)
     request = {"command": command, "env": env, "cwd": os.getcwd(), "umask": os.umask(0o077), "files": files}
     connection = _start(container, Path(file).with_name(f"container-{os.getpid()}.socket"))
@@ -113,13 +116,15 @@ def run_in_container() -> NoReturn:
     files = socket.recv_fds(connection, 1, MOST_FILES)[1]
     request = json.loads(connection.makefile("rb").readline())
     env = _merge_variables(os.environ, request["env"])
-    if keep_while := env.pop(KEEP_WHILE, None):
+    keep_while = env.pop(KEEP_WHILE, None)
+    if keep_while:
         env[CONTAINER_VARIABLES] = json.dumps(dict(os.environ))
     adopt_orphans()
     wake, woken = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.signal(signal.SIGCHLD, lambda *_: None)
     signal.set_wakeup_fd(woken, warn_on_full_buffer=False)
-    if (child := os.fork()) == 0:
+    child = os.fork()
+    if child == 0:
         os.umask(request["umask"])
         _execute(request["command"], env, request["cwd"], dict(zip(files, request["files"], strict=True)))
     code = None

@@ -16,8 +16,10 @@ from types import FrameType
 from keepstep.system.cgroups import memory_folder
 from keepstep.system.process_tree import read_process_state
 
-EXIT_SIGNAL = signal.SIGRTMIN + 1  # its handler is libc's _exit, so the signal number becomes the exit code
-HANG_SIGNAL = signal.SIGRTMIN + 2  # its handler is libc's pause, so the thread that receives it blocks forever
+# Its handler is libc's _exit, so the signal number becomes the exit code.
+EXIT_SIGNAL = signal.SIGRTMIN + 1
+# Its handler is libc's pause, so the thread that receives it blocks forever.
+HANG_SIGNAL = signal.SIGRTMIN + 2
 EXHAUST_MEMORY_SIGNAL = signal.SIGRTMIN + 3
 MEMORY_ERROR_SIGNAL = signal.SIGRTMIN + 4
 SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP, "exit": EXIT_SIGNAL, "hang": HANG_SIGNAL}

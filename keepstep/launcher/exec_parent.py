@@ -30,7 +30,8 @@ def main() -> None:
         return
     order: StartExec = decode_message(data, StartExec)
     adopt_orphans()
-    if (pid := os.fork()) == 0:
+    pid = os.fork()
+    if pid == 0:
         _exec_command(order, streams)
     for fd in streams:
         os.close(fd)
@@ -67,7 +68,8 @@ def _exec_command(order: StartExec, streams: list[int]) -> NoReturn:
             signal.signal(number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray blocks SIGINT in its workers
         with contextlib.suppress(OSError):
-            Path("/proc/self/oom_score_adj").write_text("1000")  # if memory runs out, the kernel kills this process before a rank
+            # If memory runs out, the kernel kills this process before a rank.
+            Path("/proc/self/oom_score_adj").write_text("1000")
         os.chdir(order.cwd)
         os.execvpe(sys.executable if command[0] in ("python", "python3") else command[0], command, os.environ | order.env)
     except OSError as error:

@@ -31,7 +31,9 @@ from keepstep.launcher.preload.cold_start import cold_start_reason
 from keepstep.launcher.preload.launch_settings import apply_launch
 from keepstep.launcher.preload.libraries import UnsafeImportError, find_libraries, find_missed_secret, preload_libraries
 from keepstep.launcher.preload.started_device import find_started_device
-from keepstep.launcher.rank_process import reset_signals, run_rank  # imported here because it would cost each rank 15 ms
+
+# Imported here because it would cost each rank 15 ms.
+from keepstep.launcher.rank_process import reset_signals, run_rank
 from keepstep.launcher.standby import wait_for_order
 from keepstep.launcher.termination import RankTermination
 from keepstep.patches.python import RUN_MODULE
@@ -62,8 +64,10 @@ from keepstep.system.process_tree import adopt_orphans, list_children, read_proc
 
 START_SCRIPT = str(Path(__file__).with_name("start.py"))
 _PR_SET_PDEATHSIG = 1
-TERMINATION_POLL_S = 0.05  # poll ending ranks: we get no signal when a process deep in their tree ends
-STANDBY_DELAY_S = 0.3  # after a launch, so that forking standbys does not compete with starting ranks
+# Poll ending ranks: we get no signal when a process deep in their tree ends.
+TERMINATION_POLL_S = 0.05
+# After a launch, so that forking standbys does not compete with starting ranks.
+STANDBY_DELAY_S = 0.3
 _KILL_TIMEOUT_S = 5.0  # a killed process that still exists after this time is stuck in the kernel
 
 
@@ -86,9 +90,11 @@ class Launcher:
 
     link: socket.socket
     ranks: dict[int, int] = field(default_factory=dict)  # pid -> rank
-    standbys: dict[int, socket.socket] = field(default_factory=dict)  # pid -> socket for the order to become a rank
+    # Pid -> socket for the order to become a rank.
+    standbys: dict[int, socket.socket] = field(default_factory=dict)
     stores: dict[int, int] = field(default_factory=dict)  # pid -> generation
-    terminations: dict[int, RankTermination] = field(default_factory=dict)  # by rank pid, until all its processes have ended
+    # By rank pid, until all its processes have ended.
+    terminations: dict[int, RankTermination] = field(default_factory=dict)
 
     def serve(self) -> ForkedChild | None:
         """Handle orders until the socket closes, then return None. In a forked child, return its role."""
@@ -176,11 +182,13 @@ class Launcher:
         """Send the order to a standby. Returns its pid; None if there is no standby."""
         while self.standbys:
             pid, standby_socket = self.standbys.popitem()
-            if read_process_state(pid) in ("T", "t"):  # a stopped standby would only start once something resumes it
+            # A stopped standby would only start once something resumes it.
+            if read_process_state(pid) in ("T", "t"):
                 standby_socket.close()
                 os.kill(pid, signal.SIGKILL)
                 continue
-            with standby_socket, contextlib.suppress(BrokenPipeError, ConnectionResetError):  # the standby was killed but not reaped yet
+            # The standby was killed but not reaped yet.
+            with standby_socket, contextlib.suppress(BrokenPipeError, ConnectionResetError):
                 socket.send_fds(standby_socket, [encode_message(order)], [log])
                 return pid
         return None
@@ -252,7 +260,8 @@ class Launcher:
             if pid in termination.signaled:  # it may have ended and no longer show an environment
                 return root
         with contextlib.suppress(OSError):
-            if (session := os.getsid(pid)) in self.ranks:
+            session = os.getsid(pid)
+            if session in self.ranks:
                 return session
             named = re.search(rb"(?:^|\0)KEEPSTEP_RANK=(\d+)", Path(f"/proc/{pid}/environ").read_bytes())
             return next((root for root, rank in self.ranks.items() if named is None or rank == int(named[1])), 0)
@@ -264,7 +273,8 @@ class Launcher:
         Returns the pids that did not end."""
         deadline = time.monotonic() + _KILL_TIMEOUT_S
         for pid in list(self.ranks):
-            with contextlib.suppress(ProcessLookupError):  # a new fork without its own session is killed by pid below
+            # A new fork without its own session is killed by pid below.
+            with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGKILL)
         while True:
             kept: set[int] = set()
@@ -304,7 +314,8 @@ def preload_framework(framework: str) -> str | None:
         try:
             importlib.import_module(name)
         except Exception as error:  # a missing library raises OSError, a broken build RuntimeError
-            if row.module in sys.modules:  # in a version that we don't support; only a script that needs our adapter will miss it
+            # In a version that we don't support; only a script that needs our adapter will miss it.
+            if row.module in sys.modules:
                 return None
             package = "it" if row.extra is None else f"keepstep[{row.extra}]"
             return (
@@ -315,7 +326,8 @@ def preload_framework(framework: str) -> str | None:
 
 def find_preload_problem(framework: str) -> str | None:
     """Return why forks cannot use a device after ``preload_framework``, as part of a sentence; None if they can."""
-    if (started := find_started_device()) is None:
+    started = find_started_device()
+    if started is None:
         return None
     return f"a plugin or site hook starts {started} while {framework} loads, which a fork cannot inherit"
 
@@ -381,9 +393,11 @@ def _warm_up(launcher: Launcher, config: LauncherConfig, config_file: Path, care
 
 def _prepare(config: LauncherConfig, careful: bool) -> Ready:
     """Load all that the ranks can share. Raises UnsafeImport, unless ``careful``."""
-    if problem := preload_framework(config.framework):
+    problem = preload_framework(config.framework)
+    if problem:
         return Ready(problem)
-    if problem := apply_launch(config):
+    problem = apply_launch(config)
+    if problem:
         return Ready(problem, bad_command=True)
     return load_libraries(config, careful)
 
@@ -395,7 +409,8 @@ def parse_job_program(config: LauncherConfig) -> PythonProgram | None:
 
 def find_cold_reason(config: LauncherConfig) -> str | None:
     """Return why the job's ranks cannot be forks of this process, as part of a sentence; None if they can."""
-    program, cold = parse_job_program(config), find_preload_problem(config.framework)
+    program = parse_job_program(config)
+    cold = find_preload_problem(config.framework)
     if program is None or cold:
         return cold
     return cold_start_reason(program, sys.modules, os.environ) or find_missed_secret(config.secrets)
@@ -404,12 +419,14 @@ def find_cold_reason(config: LauncherConfig) -> str | None:
 def find_job_libraries(config: LauncherConfig, loaded: Collection[str]) -> list[str]:
     """Return ``find_libraries`` the job's program."""
     implied = [*FRAMEWORKS[config.framework].libraries, *["deepspeed"] * ("ACCELERATE_USE_DEEPSPEED" in os.environ)]
-    return [] if (program := parse_job_program(config)) is None else find_libraries(program, loaded, os.environ, implied)
+    program = parse_job_program(config)
+    return [] if program is None else find_libraries(program, loaded, os.environ, implied)
 
 
 def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
     """Import the job's libraries, after ``preload_framework`` and ``apply_launch``. Raises UnsafeImport, unless ``careful``."""
-    program, cold = parse_job_program(config), find_cold_reason(config)
+    program = parse_job_program(config)
+    cold = find_cold_reason(config)
     if program is not None and program.kind == "module":
         RUN_MODULE.check(runpy=importlib.import_module("runpy"))
     if program is None or cold:
@@ -445,7 +462,8 @@ def _read_config(file: Path, launcher: Launcher) -> LauncherConfig:
 def _run_child(child: ForkedChild, config: LauncherConfig, cold: str | None) -> None:
     match child.task:
         case StandbyTask(ranks):
-            if (order := wait_for_order(child.fd, Path(config.shm), ranks)) is None:
+            order = wait_for_order(child.fd, Path(config.shm), ranks)
+            if order is None:
                 os._exit(0)
             sys.exit(run_rank(config, *order, cold=bool(cold)))
         case StartRank():

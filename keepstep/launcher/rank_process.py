@@ -50,7 +50,8 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     """
     os.setsid()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray blocks SIGINT in its workers, and the launcher inherits that
+    # Ray blocks SIGINT in its workers, and the launcher inherits that.
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
     _redirect_output(log)
     os.environ.update(order.env)
     cold = cold or order.cold
@@ -72,7 +73,8 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     command = add_arguments(command, order.arguments)
     if order.arguments:
         os.environ[RESUME_VARIABLE] = json.dumps(order.arguments)
-        cold = cold or any(ARGV in read for read in READS.values())  # a preloaded library has taken the arguments without these
+        # A preloaded library has taken the arguments without these.
+        cold = cold or any(ARGV in read for read in READS.values())
     program = parse_python(command)
     sitecustomize.export_hooks()
     if program is None:
@@ -83,11 +85,13 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     install_drill_handlers()
     set_library_ranks()
     repeat_failures()
-    if "triton" in sys.modules:  # at exit, it would list the objects that the launcher has frozen as leaks
+    # At exit, it would list the objects that the launcher has frozen as leaks.
+    if "triton" in sys.modules:
         atexit.register(gc.unfreeze)
     sitecustomize.install_hooks()
     _draw_seeds()
-    if "KEEPSTEP_TRIAL" in os.environ and order.generation == 0:  # trials begin alike, but restart like any job
+    # Trials begin alike, but restart like any job.
+    if "KEEPSTEP_TRIAL" in os.environ and order.generation == 0:
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
     environment = dict(os.environ)
     _watch_imports(config, order.rank, cold_command(program, facts), environment)
@@ -117,7 +121,8 @@ def reset_signals() -> None:
     for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ, signal.SIGKILL, signal.SIGSTOP}:
         if signal.getsignal(number) not in (signal.SIG_DFL, None):
             signal.signal(number, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT,))  # the launcher itself must not react to it
+    # The launcher itself must not react to it.
+    signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT,))
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
@@ -151,7 +156,8 @@ def _allow_tracing() -> None:
 
 
 def _execute(command: list[str], error_file: Path) -> int:
-    program = sys.executable if command[0] in ("python", "python3") else command[0]  # the interpreter that has the frameworks
+    # The interpreter that has the frameworks.
+    program = sys.executable if command[0] in ("python", "python3") else command[0]
     try:
         _set_ignored_signals(signal.SIG_DFL)
         os.execvp(program, command)

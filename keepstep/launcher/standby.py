@@ -28,9 +28,13 @@ from keepstep.system.free_memory import free_memory
 FIRST_STEP_S = 60.0  # some scripts report no steps
 FIRST_STEP_POLL_MS = 500
 _PAGE = os.sysconf("SC_PAGE_SIZE")
-_POPULATE_READ, _POPULATE_WRITE = 22, 23  # madvise(2) since Linux 5.14; older kernels refuse, and the faults come later
-_MAPPING = re.compile(r"([0-9a-f]+)-([0-9a-f]+) ...p \S+ \S+ \d+ *([^\[].*)?$")  # private mappings, except the kernel's own such as [stack]
-# Highest byte of an entry in /proc/<pid>/pagemap: 0x80 present, 0x20 file page, 0x01 mapped by this process only.
+# madvise(2) since Linux 5.14; older kernels refuse, and the faults come later.
+_POPULATE_READ = 22
+_POPULATE_WRITE = 23
+# Private mappings, except the kernel's own such as [stack].
+_MAPPING = re.compile(r"([0-9a-f]+)-([0-9a-f]+) ...p \S+ \S+ \d+ *([^\[].*)?$")
+# Highest byte of an entry in /proc/<pid>/pagemap: 0x80 present, 0x20 file page, 0x01 mapped by this
+# process only.
 _READ_PAGES = re.compile(rb"[\xa0\xa1]+")
 _WRITTEN_PAGES = re.compile(rb"\x81+")
 
@@ -38,7 +42,8 @@ _WRITTEN_PAGES = re.compile(rb"\x81+")
 def prefault_pages(rank: int) -> None:
     """Take the page faults for all pages that ``rank``, a process forked from the same launcher, has used so far."""
     madvise = ctypes.CDLL(None).madvise
-    with contextlib.suppress(OSError), open(f"/proc/{rank}/pagemap", "rb", buffering=0) as pagemap:  # the rank may have ended
+    # The rank may have ended.
+    with contextlib.suppress(OSError), open(f"/proc/{rank}/pagemap", "rb", buffering=0) as pagemap:
         for start, end in _mappings():
             pagemap.seek(start // _PAGE * 8)
             pages = pagemap.read((end - start) // _PAGE * 8)[7::8]

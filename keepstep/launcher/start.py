@@ -12,7 +12,8 @@ import sys
 def start() -> None:
     if not getattr(sys.flags, "safe_path", sys.flags.isolated):  # Python 3.10 has only -I
         del sys.path[0]  # the folder of this file
-    original_path, standard_library = list(sys.path), os.path.dirname(os.__file__)
+    original_path = list(sys.path)
+    standard_library = os.path.dirname(os.__file__)
     install_folder = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     sys.path.sort(key=lambda entry: 0 if entry.startswith(standard_library) else 1 if entry == install_folder else 2)
     if sys.argv[1] == "warm":

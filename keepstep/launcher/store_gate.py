@@ -26,10 +26,13 @@ from keepstep.protocol.peer_address import address_family
 from keepstep.reasons import EventReason
 from keepstep.system.tcp_sockets import to_endpoint, was_reset
 
-STORE_HOST = "127.255.255.254"  # the store needs the gate's port number, so it gets a loopback address that no node has
+# The store needs the gate's port number, so it gets a loopback address that no node has.
+STORE_HOST = "127.255.255.254"
 CHUNK_BYTES = 1 << 16
-_TCP_MD5SIG_EXT, _FLAG_PREFIX = 32, 1
-_MD5SIG = struct.Struct("=H126xBBHi80s")  # address family and address, flags, prefix length, key length, interface, key
+_TCP_MD5SIG_EXT = 32
+_FLAG_PREFIX = 1
+# Address family and address, flags, prefix length, key length, interface, key.
+_MD5SIG = struct.Struct("=H126xBBHi80s")
 
 
 def serve_store(order: OpenStore, shm: Path, port_pipe: int) -> None:
@@ -56,7 +59,8 @@ class StoreProxy:
     """Relays connections from ``listener`` to ``inner``, a listener that only this gate can reach."""
 
     def __init__(self, listener: socket.socket, shm: Path) -> None:
-        self._listener, self._shm = listener, shm
+        self._listener = listener
+        self._shm = shm
         self._key: bytes | None = secrets.token_bytes(32)
         self.port: int = listener.getsockname()[1]
         self.inner = socket.socket()

@@ -18,10 +18,12 @@ from keepstep.system.process_stat import read_process_stat
 from keepstep.system.process_tree import list_descendants, read_process_state, send_signal
 
 SHELLS = ("sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "fish", "busybox")
-READER_POLLS = 20  # a process that reads from a pipe gets a second to end by itself after the last writer has ended
+# A process that reads from a pipe gets a second to end by itself after the last writer has ended.
+READER_POLLS = 20
 _BY_SIGTERM = (-signal.SIGTERM, 128 + signal.SIGTERM)
 _NOT_EXECUTED = 0x40  # PF_FORKNOEXEC among the flags in /proc/<pid>/stat
-_BACKGROUND = 1 << (signal.SIGINT - 1) | 1 << (signal.SIGQUIT - 1)  # shells make background commands ignore both
+# Shells make background commands ignore both.
+_BACKGROUND = 1 << (signal.SIGINT - 1) | 1 << (signal.SIGQUIT - 1)
 
 
 @dataclass(frozen=True)
@@ -53,7 +55,8 @@ def pids_to_signal(roots: Iterable[int], tree: Mapping[int, ProcessTreeEntry], s
     A signaled shell either dies at once, which makes its command a root, or has a trap that runs after its command. So we signal that
     command too. We leave background commands to the trap, which runs at once. A process that reads from a pipe must still receive the
     writer's last output, and ends by itself afterwards."""
-    found, queue = [], list(roots)
+    found = []
+    queue = list(roots)
     while queue:
         process = tree.get(queue.pop(0))
         if process is None or any(process.reads in other.writes for other in tree.values() if other.pid != process.pid):
@@ -73,7 +76,8 @@ class RankTermination:
     code: int | None = None  # exit code of the root, once it has ended
     signaled: set[int] = field(default_factory=set)
     codes: list[int] = field(default_factory=list)  # exit codes of other signaled processes
-    polls: dict[int, int] = field(default_factory=dict)  # per process that reads from a pipe without writers
+    # Per process that reads from a pipe without writers.
+    polls: dict[int, int] = field(default_factory=dict)
 
     def advance(self, orphans: Collection[int]) -> bool:
         """Signal the processes that need it now. Returns False once nothing of the rank is left.
@@ -84,7 +88,8 @@ class RankTermination:
         tree = {process.pid: process for process in map(read_process, pids) if process is not None}
         helpers = [pid for pid in roots if pid != self.root and pid in tree and tree[pid].is_helper]
         others = [pid for pid in roots if pid not in helpers]
-        if all(pid in tree and tree[pid].reads for pid in others):  # no program is left that the helpers could work for
+        # No program is left that the helpers could work for.
+        if all(pid in tree and tree[pid].reads for pid in others):
             for pid in helpers:
                 send_signal(pid, signal.SIGKILL)
         for pid in pids_to_signal(others, tree, self.signaled):

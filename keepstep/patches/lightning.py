@@ -20,7 +20,8 @@ UNFREEZING = LibraryPatch(
 ATTRIBUTES = LibraryPatch(
     "lightning.attributes",
     "tell the script's attributes from those that Lightning manages",
-    {"lightning/pytorch/core/mixins/hparams_mixin.py": "_hparams", "Trainer": "_last_val_time"},  # 2.5 lacks the last one
+    # 2.5 lacks the last one.
+    {"lightning/pytorch/core/mixins/hparams_mixin.py": "_hparams", "Trainer": "_last_val_time"},
 )
 SEARCH = LibraryPatch("lightning.search", "tell the steps of a finder from those of the training", {"Callback": "on_fit_start"})
 OWN_RESUME = LibraryPatch(

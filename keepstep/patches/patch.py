@@ -37,8 +37,9 @@ class LibraryPatch:
 
     name: str  # "library.purpose", with the library's import name
     reason: str  # what it buys, as a phrase that can follow "KeepStep cannot"
-    # By class or module: its names, with spaces between them. A name may be a dotted path, and may list parameters: "fit(model, data)".
-    # Names that exist only at times cannot be checked. They stand under the path of their source file, where a test looks for them.
+    # By class or module: its names, with spaces between them. A name may be a dotted path, and may
+    # list parameters: "fit(model, data)". Names that exist only at times cannot be checked. They
+    # stand under the path of their source file, where a test looks for them.
     needs: Mapping[str, str] = field(default_factory=dict)
     optional: bool = False
     has_failed: bool = field(default=False, init=False)
@@ -144,7 +145,8 @@ def repeat_failures() -> None:
 
 def _warn(name: str, text: str) -> None:
     print(f"keepstep: {text}", file=sys.stderr, flush=True)
-    if shm := os.environ.get("KEEPSTEP_SHM"):
+    shm = os.environ.get("KEEPSTEP_SHM")
+    if shm:
         leave_note(Path(shm), int(os.environ.get("KEEPSTEP_RANK", 0)), EventReason.UNTESTED_VERSION, name, text)
 
 

@@ -12,7 +12,8 @@ VARIABLE_READS = LibraryPatch(
     "see which variables and arguments a library reads at import",
     {"environ": "__getitem__ keys", "sys": "argv _getframe"},
 )
-# The public ``run_module`` runs the code in another namespace than ``__main__``, and takes it away before exit handlers run.
+# The public ``run_module`` runs the code in another namespace than ``__main__``, and takes it away
+# before exit handlers run.
 RUN_MODULE = LibraryPatch("python.run_module", "run `python -m` in a fork of the launcher", {"runpy": "_run_module_as_main"})
 KNOWN_OBJECTS = LibraryPatch(
     "python.known_objects",

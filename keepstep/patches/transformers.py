@@ -20,7 +20,8 @@ LOOP = LibraryPatch(
         "module": "skip_first_batches TrainerState.load_from_json TrainerState.best_global_step",
         "Trainer": """set_initial_training_values get_batch_samples(epoch_iterator, num_batches) training_step evaluate predict
             _inner_training_loop _maybe_log_save_evaluate(tr_loss)""",
-        "trainer": "_total_loss_scalar _globalstep_last_logged current_flos",  # once training has begun
+        # Once training has begun.
+        "trainer": "_total_loss_scalar _globalstep_last_logged current_flos",
         "transformers/trainer.py": f"{EPOCH_METHOD} {FIRST_STEP}",
     },
 )

@@ -15,7 +15,8 @@ from keepstep.system.free_memory import free_bytes
 
 
 def main() -> None:
-    environment, run = read_environment(), keepstep.start()
+    environment = read_environment()
+    run = keepstep.start()
     free = free_bytes(environment.shm or Path("/dev/shm"))
     all_reduce = run._session.framework.open_all_reduce() if run.world_size > 1 else None
     probe = replace(measure_files(Path.cwd()) if run.rank == 0 else PreflightProbe(), ranks=run.world_size)

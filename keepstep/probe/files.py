@@ -15,14 +15,18 @@ from keepstep.protocol.trial_facts import PreflightProbe
 
 INPUTS = "inputs"
 CODE = (".py", ".pyc", ".pyi", ".ipynb", ".sh", ".so", ".c", ".cc", ".cpp", ".cu", ".h", ".md", ".yaml", ".yml", ".toml", ".cfg", ".lock")
-WALK_S, READ_S = 2.0, 1.0
+WALK_S = 2.0
+READ_S = 1.0
 SAMPLED = 500  # files
-CHUNK, MOST_BYTES = 1 << 18, 1 << 25  # read at once, and from one file
+# Read at once, and from one file.
+CHUNK = 1 << 18
+MOST_BYTES = 1 << 25
 
 
 def measure_files(work: Path, walk_s: float = WALK_S) -> PreflightProbe:
     """Return a ``PreflightProbe`` with the fields about files."""
-    deadline, is_complete = perf_counter() + walk_s, True
+    deadline = perf_counter() + walk_s
+    is_complete = True
     files: list[tuple[str, int]] = []
     seen: set[tuple[int, int]] = set()
     for top, is_input in ((work / INPUTS, True), (work, False)):
@@ -46,7 +50,8 @@ def _walk(top: str, is_input: bool, seen: set[tuple[int, int]]) -> Iterator[tupl
             status = os.stat(folder := folders.pop())
             if (status.st_dev, status.st_ino) in seen or os.path.exists(os.path.join(folder, "pyvenv.cfg")):
                 continue
-            seen.add((status.st_dev, status.st_ino))  # inputs are links, and links may form a circle
+            # Inputs are links, and links may form a circle.
+            seen.add((status.st_dev, status.st_ino))
             with os.scandir(folder) as entries:
                 for entry in entries:
                     yield _visit(entry, is_input, folders)
@@ -65,7 +70,9 @@ def _visit(entry: os.DirEntry[str], is_input: bool, folders: list[str]) -> tuple
 
 def _read_speed(files: Sequence[tuple[str, int]]) -> tuple[float | None, float | None]:
     """Return files and bytes per second."""
-    begun, count, total = perf_counter(), 0.0, 0
+    begun = perf_counter()
+    count = 0.0
+    total = 0
     for path, size in files:
         with contextlib.suppress(OSError):
             read = _read(path, begun + READ_S)
@@ -78,7 +85,8 @@ def _read_speed(files: Sequence[tuple[str, int]]) -> tuple[float | None, float |
 
 def _read(path: str, deadline: float) -> int:
     with open(path, "rb", buffering=0) as file:
-        os.posix_fadvise(file.fileno(), 0, MOST_BYTES, os.POSIX_FADV_DONTNEED)  # an earlier trial has filled the cache
+        # An earlier trial has filled the cache.
+        os.posix_fadvise(file.fileno(), 0, MOST_BYTES, os.POSIX_FADV_DONTNEED)
         read = 0
         while chunk := file.read(CHUNK):
             read += len(chunk)

@@ -15,7 +15,8 @@ from keepstep.frameworks.base import AllReduce
 
 SIZES = tuple(4**power for power in range(8, 14))  # bytes, 64 KiB to 64 MiB
 LONG_ENOUGH_S = 0.15  # beyond the latency. The next size would take four times as long
-REPEATING_S, MOST_REPEATS = 1.0, 25
+REPEATING_S = 1.0
+MOST_REPEATS = 25
 LIMIT_S = 5.0  # no larger size begins after this
 
 
@@ -38,7 +39,8 @@ def measure_network(all_reduce: AllReduce, rank: int, ranks: int) -> tuple[float
             return float(once), False
         typical = median(timed() for _ in range(int(np.clip(REPEATING_S / once, 1, MOST_REPEATS))))
         typical = float(np.median(all_gather(all_reduce, rank, ranks, [typical])))
-        return typical, typical >= may_skip_below or elapsed >= LIMIT_S  # a single slow run may have been a hiccup
+        # A single slow run may have been a hiccup.
+        return typical, typical >= may_skip_below or elapsed >= LIMIT_S
 
     latency, _ = seconds_for(4, 0.0)
     for size in SIZES:

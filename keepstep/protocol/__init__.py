@@ -3,7 +3,9 @@
 The job's interpreter may have another installation of KeepStep. Start at ``rank_config``.
 """
 
-VERSION = 4  # raise it with every change that the other side would misread: of a message, a variable, or a file in shared memory
+# Raise it with every change that the other side would misread: of a message, a variable, or a file
+# in shared memory.
+VERSION = 4
 
 
 class ProtocolVersionError(ValueError):

@@ -15,7 +15,8 @@ from keepstep.protocol.sanitizing import ValueLimits, escape_text, parse_json, s
 
 MESSAGE_BYTES = 131_072  # per message on a launcher's socket
 ExitCode = Annotated[int, ValueLimits(255, low=-255)]
-ProcessId = Annotated[int, ValueLimits(2**22, low=1)]  # a signal to 0 or -1 would reach other processes
+# A signal to 0 or -1 would reach other processes.
+ProcessId = Annotated[int, ValueLimits(2**22, low=1)]
 
 
 class ProtocolMessage:
@@ -50,7 +51,8 @@ class StartRank(LauncherOrder):
     secret: list[str] = field(default_factory=list)
     doubtful: list[str] = field(default_factory=list)
     arguments: list[str] = field(default_factory=list)  # of ``restart.resume``
-    cold: bool = False  # it needs a new interpreter, because the launcher has imported with other variables
+    # It needs a new interpreter, because the launcher has imported with other variables.
+    cold: bool = False
 
 
 @dataclass(frozen=True)
@@ -85,7 +87,8 @@ class Ready(LauncherReport):
     problem: str | None
     cold: str | None = None
     bad_command: bool = False  # the problem is the job's, on any node
-    left_to_ranks: dict[str, str] = field(default_factory=dict)  # libraries that cannot be preloaded, with the reasons
+    # Libraries that cannot be preloaded, with the reasons.
+    left_to_ranks: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -37,8 +37,10 @@ class RestoreConfig:
     source: str
     staged: str | None
     world_size: int | None = None  # if another number of ranks took the snapshots
-    source_folders: list[str] | None = None  # for the state of ``start_from``: where the files that it names may be
-    newest_step: int | None = None  # of a newer state that is held, while the steps up to it are repeated to verify the resume
+    # For the state of ``start_from``: where the files that it names may be.
+    source_folders: list[str] | None = None
+    # Of a newer state that is held, while the steps up to it are repeated to verify the resume.
+    newest_step: int | None = None
 
 
 @dataclass(frozen=True)
@@ -70,7 +72,8 @@ class RankConfig:
     full_world_size: int = 0  # of a job that has shrunk, when it has all its nodes
     master: tuple[str, int] | None = None  # host and port of the store, from torchrun's variables
     role: str | None = None  # a key of ROLES
-    unprotected: bool = False  # the job asks for no checkpoints, so it may train without room for a snapshot
+    # The job asks for no checkpoints, so it may train without room for a snapshot.
+    unprotected: bool = False
     stop_at: int | None = None  # the launcher asks the rank to pause after this step
     min_protection: ProtectionLevel = ProtectionLevel.NONE  # the rank refuses to train with less
     verifies: bool = True  # the rank records sketches, and compares a repeated step
@@ -147,9 +150,12 @@ class _EnvironmentVariable(NamedTuple):
             raise BadEnvironment(f"{self.name} is {text!r}, but must be {self.expected}") from error
 
 
-BACKGROUND_VARIABLE, BACKGROUND_MB = "KEEPSTEP_BACKGROUND_MB", 32
-STOP_VARIABLE, ARRAY_VARIABLE = "KEEPSTEP_STOP_AT", "KEEPSTEP_ARRAY_INDEX"
-TORCHRUN_VARIABLE = "KEEPSTEP_TORCHRUN"  # torchrun's variables for this rank as JSON, for a launch tool inside the job's command
+BACKGROUND_VARIABLE = "KEEPSTEP_BACKGROUND_MB"
+BACKGROUND_MB = 32
+STOP_VARIABLE = "KEEPSTEP_STOP_AT"
+ARRAY_VARIABLE = "KEEPSTEP_ARRAY_INDEX"
+# torchrun's variables for this rank as JSON, for a launch tool inside the job's command.
+TORCHRUN_VARIABLE = "KEEPSTEP_TORCHRUN"
 LAUNCH_VARIABLE = "KEEPSTEP_LAUNCH"  # tells the runs of such tools apart
 _WHOLE = "a whole number, 0 or more"
 _VARIABLES = {  # by field of RankConfig

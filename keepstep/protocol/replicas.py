@@ -17,7 +17,8 @@ from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_atomically
 from keepstep.protocol.sanitizing import ValueLimits
 
-EARLY_STEPS = (3, 10)  # of each stage. Local SGD cannot average at both, because they have no common divisor
+# Of each stage. Local SGD cannot average at both, because they have no common divisor.
+EARLY_STEPS = (3, 10)
 KEPT_DIGESTS = 5  # two of the first steps, a pinned step, the first separate one, and the last one
 ArrayDigests = dict[Annotated[str, ValueLimits(300)], int]  # by path, in the order of the state
 
@@ -37,8 +38,11 @@ class ReplicaDigest:
     step: int
     value: int
     occasion: DigestOccasion = DigestOccasion.TRAINING
-    fingerprinted: int = 0  # arrays that were digested on a device, or a digest of the sampled paths. Values compare only if this is equal
-    separate_from: int | None = None  # from this step on, each snapshot holds the rank's whole replica
+    # Arrays that were digested on a device, or a digest of the sampled paths. Values compare only
+    # if this is equal.
+    fingerprinted: int = 0
+    # From this step on, each snapshot holds the rank's whole replica.
+    separate_from: int | None = None
     stage_start: int = 0  # the job's step before this stage
 
 

@@ -7,7 +7,8 @@ from typing import Annotated
 
 from keepstep.compat import StrEnum
 
-# A string that KeepStep, the job spec or code defines. All other strings may contain a script's output, so secrets are masked in them.
+# A string that KeepStep, the job spec or code defines. All other strings may contain a script's
+# output, so secrets are masked in them.
 Identifier = Annotated[str, "name"]
 ENOUGH_STEPS = 20  # the times of fewer steps say little about a job
 
@@ -42,7 +43,8 @@ class StepTimes:
     steps: int
     seconds: float
     data_wait: float | None = None
-    communication: float | None = None  # that computing did not hide, including the wait for slower ranks
+    # That computing did not hide, including the wait for slower ranks.
+    communication: float | None = None
     checkpoint: float = 0.0  # snapshots and the phase "save"
     between_steps: float = 0.0  # the phase "eval"
     compile: float = 0.0  # the phase "compile"

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 @dataclass(frozen=True)
 class RankRole:
     serves: bool = False
-    restarts_alone: bool = False  # the other ranks lose nothing with it, and accept a new process in its place
+    # The other ranks lose nothing with it, and accept a new process in its place.
+    restarts_alone: bool = False
 
 
 ROLES = {

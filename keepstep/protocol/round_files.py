@@ -26,7 +26,8 @@ class RoundVerdict:
 
 class RoundFiles:
     def __init__(self, shm: Path) -> None:
-        self._verdict, self._bell = NodeFiles(shm).verdict(), NodeFiles(shm).bell()
+        self._verdict = NodeFiles(shm).verdict()
+        self._bell = NodeFiles(shm).bell()
         self._verdict_name = os.fsencode(self._verdict)  # small states look for it at each step
 
     def verdict(self) -> RoundVerdict | None:
@@ -34,7 +35,8 @@ class RoundFiles:
         if not os.access(self._verdict_name, os.F_OK):
             return None
         try:
-            file = os.open(self._verdict_name, os.O_RDONLY)  # a snapshot asks several times, and ``open`` takes far longer
+            # A snapshot asks several times, and ``open`` takes far longer.
+            file = os.open(self._verdict_name, os.O_RDONLY)
         except FileNotFoundError:  # a cleaner was faster
             return None
         try:
@@ -54,7 +56,8 @@ class RoundFiles:
     def ring(self) -> None:
         """Wake the agent, because a snapshot is complete. It never blocks."""
         with contextlib.suppress(OSError):
-            bell = os.open(self._bell, os.O_RDWR | os.O_NONBLOCK)  # as a reader too, to avoid SIGPIPE
+            # As a reader too, to avoid SIGPIPE.
+            bell = os.open(self._bell, os.O_RDWR | os.O_NONBLOCK)
             try:
                 os.write(bell, b"!")
             finally:

@@ -69,7 +69,8 @@ def escape_text(text: str) -> str:
 
 @cache
 def _build_sanitizer(kind: Any, name: str, limits: ValueLimits | None = None) -> Sanitizer:
-    origin, inner = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    inner = get_args(kind)
     if origin is Annotated:
         return _build_sanitizer(inner[0], name, next((note for note in inner if isinstance(note, ValueLimits)), None))
     if len(inner) == 2 and inner[1] is NoneType:

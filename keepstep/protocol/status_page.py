@@ -36,16 +36,35 @@ _TIME = struct.Struct("<d")
 _STEP = struct.Struct("<Qdd")  # step, time of its end, seconds in announced phases before it
 _TIMES = struct.Struct("<QQ6d")  # step, then the fields of StepTimes with NaN for None
 # Offsets
-_AT_MAGIC, _AT_GENERATION, _AT_PID, _AT_PHASE, _AT_PHASE_AT = 0, 8, 16, 24, 32
-_AT_STEP, _AT_LOADED_AT, _AT_RESTORED, _AT_RESTORED_AT, _AT_STARTED_AT, _AT_ATTACHED = 40, 48, 56, 64, 72, 80
-_AT_REQUEST, _AT_FIRST_STEP_AT, _AT_FAILED_AT, _AT_NONFINITE, _AT_LONGEST = 88, 96, 104, 112, 120
-_AT_PAUSE, _AT_ELASTIC, _AT_TRACE, _AT_PROGRESS = 128, 136, 144, 152
+_AT_MAGIC = 0
+_AT_GENERATION = 8
+_AT_PID = 16
+_AT_PHASE = 24
+_AT_PHASE_AT = 32
+_AT_STEP = 40
+_AT_LOADED_AT = 48
+_AT_RESTORED = 56
+_AT_RESTORED_AT = 64
+_AT_STARTED_AT = 72
+_AT_ATTACHED = 80
+_AT_REQUEST = 88
+_AT_FIRST_STEP_AT = 96
+_AT_FAILED_AT = 104
+_AT_NONFINITE = 112
+_AT_LONGEST = 120
+_AT_PAUSE = 128
+_AT_ELASTIC = 136
+_AT_TRACE = 144
+_AT_PROGRESS = 152
 _AT_RING = 160
-_AT_TIMES = _AT_RING + RING * _STEP.size  # also a ring, so that a kill while writing leaves the last step's entry intact
+# Also a ring, so that a kill while writing leaves the last step's entry intact.
+_AT_TIMES = _AT_RING + RING * _STEP.size
 _AT_METRICS = _AT_TIMES + RING * _TIMES.size  # sequence, length, text
-_AT_UNASKED, _AT_LEFT_TRAINER = SIZE - 16, SIZE - 8
+_AT_UNASKED = SIZE - 16
+_AT_LEFT_TRAINER = SIZE - 8
 _AT_TERMINATED = SIZE - 24
-_AT_FINITE_STEP, _AT_NAN_STEP = SIZE - 32, SIZE - 40
+_AT_FINITE_STEP = SIZE - 32
+_AT_NAN_STEP = SIZE - 40
 _METRICS_ROOM = _AT_NAN_STEP - _AT_METRICS - 16
 
 
@@ -69,11 +88,13 @@ class StatusView:
     failed_at: float | None
     reports_steps: bool  # the script called keepstep.start()
     metrics: dict[str, float]
-    nonfinite: dict[str, int]  # metric -> first step of this generation where it was NaN or infinite
+    # Metric -> first step of this generation where it was NaN or infinite.
+    nonfinite: dict[str, int]
     nonfinite_since: int  # see Metrics.nonfinite_since
     elastic: bool = False  # the script allows another number of ranks
     times: StepTimes | None = None  # up to ``step``
-    thread: int = 0  # the kernel's id of the thread that trains; 0 until the script calls keepstep.start()
+    # The kernel's id of the thread that trains; 0 until the script calls keepstep.start().
+    thread: int = 0
     progress: int = 0  # grows with each batch
     loaded_at: float | None = None  # when the script asked for its state
     problem: str | None = None  # why some metrics are left out
@@ -90,7 +111,8 @@ def metrics_fit(values: dict[str, float], nonfinite: dict[str, int]) -> bool:
 
 
 def _metrics_text(values: dict[str, float], nonfinite: dict[str, int]) -> bytes:
-    return json.dumps([values, nonfinite], ensure_ascii=False).encode("utf-8", "replace")  # names may contain lone surrogates
+    # Names may contain lone surrogates.
+    return json.dumps([values, nonfinite], ensure_ascii=False).encode("utf-8", "replace")
 
 
 class StatusPage:
@@ -102,7 +124,8 @@ class StatusPage:
         """Create a status page. It replaces an older one by rename, which does not disturb readers of the old file."""
         fresh = path.with_name(f"{path.name}.{pid}.new")
         with open(fresh, "w+b") as file:
-            os.posix_fallocate(file.fileno(), 0, SIZE)  # so that a full /dev/shm raises here instead of causing SIGBUS later
+            # So that a full /dev/shm raises here instead of causing SIGBUS later.
+            os.posix_fallocate(file.fileno(), 0, SIZE)
             status_page = cls(mmap.mmap(file.fileno(), SIZE))
         now = unix_time()
         for at, value in ((_AT_GENERATION, generation), (_AT_PID, pid), (_AT_PHASE, _PHASES.index(RankPhase.START))):
@@ -150,7 +173,8 @@ class StatusPage:
         if not is_ruined:
             self._put(_AT_FINITE_STEP, step)
         elif not self.nan_since:
-            self._put(_AT_FINITE_STEP, min(self._get(_AT_FINITE_STEP), max(0, step - 1)))  # a step may have two samples
+            # A step may have two samples.
+            self._put(_AT_FINITE_STEP, min(self._get(_AT_FINITE_STEP), max(0, step - 1)))
             self._put(_AT_NAN_STEP, step)
 
     @property

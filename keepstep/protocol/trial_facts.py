@@ -10,7 +10,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
-FACTS_MARK, PROBE_MARK = "keepstep-facts ", "keepstep-probe "
+FACTS_MARK = "keepstep-facts "
+PROBE_MARK = "keepstep-probe "
 PROBE_COMMAND = ("python", "-m", "keepstep.probe")
 LONGEST_RECORD = 2000  # characters
 LARGEST_NUMBER = 2**63
@@ -87,7 +88,8 @@ def read_probe(log: str) -> PreflightProbe | None:
 def combine_probes(logs: Mapping[tuple[int, int], str], nodes: int) -> PreflightProbe:
     """Return the result of rank 0, with the least free memory of all ``nodes``. ``logs`` are by (generation, rank)."""
     by_rank = {rank: probe for (_, rank), log in sorted(logs.items()) if (probe := read_probe(log))}
-    reported = sum(probe.nodes or 0 for probe in by_rank.values())  # in release 0.2, rank 0 reports for all
+    # In release 0.2, rank 0 reports for all.
+    reported = sum(probe.nodes or 0 for probe in by_rank.values())
     free = (probe.shared_memory_free_bytes for probe in by_rank.values() if probe.shared_memory_free_bytes is not None)
     least = min(free, default=None) if reported >= nodes else None
     return replace(by_rank.get(0, PreflightProbe()), nodes=reported or None, shared_memory_free_bytes=least)
@@ -97,7 +99,8 @@ def _records(log: str, mark: str) -> Iterator[dict[str, Any]]:
     """Yield the JSON objects that follow ``mark``, newest first. Other output, such as a progress bar, may share their line."""
     end = len(log)
     while (start := log.rfind(mark + "{", 0, end)) >= 0:
-        text, end = log[start + len(mark) : min(end, start + LONGEST_RECORD)], start
+        text = log[start + len(mark) : min(end, start + LONGEST_RECORD)]
+        end = start
         try:
             yield json.JSONDecoder().raw_decode(text)[0]
         except (ValueError, RecursionError):

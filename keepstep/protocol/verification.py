@@ -19,7 +19,9 @@ from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles, read_rank_file, read_rank_json
 from keepstep.protocol.sanitizing import ValueLimits, parse_json, sanitize
 
-RANK_SLOTS = 5  # for the three snapshots that a rank may hold, the one that it is taking, and its newest checkpoint
+# For the three snapshots that a rank may hold, the one that it is taking, and its newest
+# checkpoint.
+RANK_SLOTS = 5
 DELIVERED_SLOT = RANK_SLOTS  # an agent fills it from storage or from another node
 MAX_DETAIL = 600  # characters
 _PREFIX = struct.Struct("<IQ")
@@ -59,7 +61,8 @@ class SketchHeader:
     generation: int  # that took this snapshot
     world_size: int
     step_seconds: float
-    last_verification: Verification | None  # this rank's newest comparison in this job and stage; UNVERIFIED replaces no other
+    # This rank's newest comparison in this job and stage; UNVERIFIED replaces no other.
+    last_verification: Verification | None
 
 
 @dataclass(frozen=True)

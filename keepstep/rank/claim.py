@@ -36,8 +36,10 @@ _SECOND_PROCESS = (  # an incident shows 300 characters
 RIVAL = ProtectionReport(
     ProtectionLevel.NONE, "Several trainings run at the same time, and only one gets snapshots", "Run them in turn, or use a sweep"
 )
-_RANK, _UNASKED, _FIRST_COMMAND = range(3)  # locks. Each has one byte per generation in the claim file
-_GENERATION_BITS, _COMMAND_DIGITS = 24, 9
+# locks. Each has one byte per generation in the claim file.
+_RANK, _UNASKED, _FIRST_COMMAND = range(3)
+_GENERATION_BITS = 24
+_COMMAND_DIGITS = 9
 _holder: int | None = None  # pid; a fork inherits the file, but not the lock
 _has_started = False
 
@@ -84,11 +86,13 @@ def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
     """Return why a trainer in this process must not claim the rank. None if it may."""
     if environment.shm is None:
         return None
-    if mismatch := find_rank_mismatch(environment.place, os.environ, _process_group()):
+    mismatch = find_rank_mismatch(environment.place, os.environ, _process_group())
+    if mismatch:
         return mismatch
     if holds_claim():
         return None
-    if multiprocessing.parent_process() is not None:  # after a restart, another worker could get its state
+    # After a restart, another worker could get its state.
+    if multiprocessing.parent_process() is not None:
         return ProtectionReport(ProtectionLevel.NONE, "This training runs in a worker of multiprocessing", "Train in the main process")
     with (
         contextlib.suppress(OSError),

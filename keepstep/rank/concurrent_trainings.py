@@ -20,7 +20,9 @@ from keepstep.system.process_tree import list_descendants
 
 POLL_S = 0.1
 AMBIGUOUS = "A restart could not tell its checkpoints from those of another process with the same command"
-_RIVAL, _TWIN = "rival", "twin"  # kinds of marks. Twins are concurrent processes whose commands have the same key
+# Kinds of marks. Twins are concurrent processes whose commands have the same key.
+_RIVAL = "rival"
+_TWIN = "twin"
 
 
 def claim_for_trainer(environment: RankConfig) -> bool:
@@ -67,7 +69,8 @@ def _read_pending(environment: RankConfig) -> list[StageKey]:
 
 def _runs_beside_same_program() -> bool:
     """Whether the rank runs this program in another process too. Marks are missing in a retry, and after an early failure."""
-    own, below = os.getpid(), list_descendants(os.getpid())
+    own = os.getpid()
+    below = list_descendants(os.getpid())
     others = (pid for pid in list_descendants(os.getsid(0)) if pid != own and pid not in below and own not in list_descendants(pid))
     return read_program(own) in map(read_program, others)
 
@@ -97,7 +100,8 @@ def find_records_folder() -> Path | None:
 
 
 def _leave_mark(kind: str, command: str) -> None:
-    if folder := find_records_folder():
+    folder = find_records_folder()
+    if folder:
         with contextlib.suppress(OSError):  # a restart still looks for running rivals
             folder.mkdir(exist_ok=True)
             (folder / f"{kind}-{command}").touch()
@@ -105,6 +109,7 @@ def _leave_mark(kind: str, command: str) -> None:
 
 def _has_mark(kind: str, command: str) -> bool:
     with contextlib.suppress(OSError):
-        if folder := find_records_folder():
+        folder = find_records_folder()
+        if folder:
             return any(folder.glob(f"{kind}-{command}"))
     return False

@@ -43,14 +43,16 @@ class RankSession:
 
     def __init__(self, environment: RankConfig, framework: FrameworkAdapter) -> None:
         place = environment.place
-        self.environment, self.framework = environment, framework
+        self.environment = environment
+        self.framework = framework
         self.reporter = reporter = RankReporter(environment)
         self.warn = reporter.warn
         started_at = reporter.earlier.started_at if reporter.earlier else 0.0
         self.stages = StageSequence.take_over_or_exit(environment, started_at, framework.store, self.warn)
         self.agreement = RankAgreement(framework.store, place.rank, place.world_size, f"{environment.store_secret}/{place.generation}")
         self.stop = StopHandler(self.agreement, is_alone=place.world_size == 1 or framework.store is None)
-        self.is_unasked = False  # a trainer's callback has started it, and the script has not called keepstep.start
+        # A trainer's callback has started it, and the script has not called keepstep.start.
+        self.is_unasked = False
         self._failed = self._has_ended_stage = self._has_left_trainer = self._expects_plain_loop = False
         self._new_stage(self.stages.job_steps)
         reporter.begin(framework, self.stages.job_steps, lambda: self.stage.parts)
@@ -65,7 +67,8 @@ class RankSession:
         """End the current stage, and restore the next one into ``parts``. Return the ``Source`` of its state. Raises StateError."""
         self.end_stage()
         self.take_script()
-        stage, environment = self.stage, self.environment
+        stage = self.stage
+        environment = self.environment
         stage.begin(parts)
         with self.reporter.phase(RankPhase.RESTORE):
             saved = stage.load(parts, elastic, environment.place.rank)
@@ -84,7 +87,8 @@ class RankSession:
             stage.elastic = False
         if not self.stages.is_replayed:
             self.reporter.restored(stage.elastic)
-        if environment.shm and (has_secondary_trainings() or withdraw_protection(environment)):  # a rival's level stays
+        # A rival's level stays.
+        if environment.shm and (has_secondary_trainings() or withdraw_protection(environment)):
             stage.attach(FOLLOWS_STEP_DOWN, lambda: True)
         stage.step_ended = time.perf_counter()
         return environment.restore.source if saved and environment.restore else Source.NONE
@@ -93,7 +97,8 @@ class RankSession:
         """Note that the stage trains in this process. Raises StateError if the script has skipped ``run.restore``."""
         stage = self.stage
         self.take_script()
-        self.snapshots.overdue |= self.stages.has_others  # their restored state is about to be freed
+        # Their restored state is about to be freed.
+        self.snapshots.overdue |= self.stages.has_others
         stage.first_step()
         self.reporter.first_step(self.framework)
         if stage.restored:
@@ -107,7 +112,8 @@ class RankSession:
 
     def release_staged(self) -> None:
         """Free the restored checkpoint after the first step. If a trainer cannot save that step, raise: the next stage needs it."""
-        shm, restore = self.environment.shm, self.environment.restore
+        shm = self.environment.shm
+        restore = self.environment.restore
         if not (shm and restore and restore.staged):
             return
         if self.snapshots.is_guarded and not self.stage.delays_snapshot:
@@ -141,7 +147,8 @@ class RankSession:
             raise SystemExit(0)
         self.stages.upcoming = HyperparameterHashes()
         self.stop.is_watched = False
-        if counting := sys.modules.get(COUNTING):
+        counting = sys.modules.get(COUNTING)
+        if counting:
             counting.count_steps()
 
     def release_parts(self) -> None:
@@ -161,7 +168,8 @@ class RankSession:
             self.reporter.status_page.leave_trainer()
             if self.stop.requested and self.stop.is_watched:
                 raise SystemExit(0)
-        if self.is_unasked or "data_position" in self.stage.parts:  # else the trainer is part of the script's own stage
+        # Else the trainer is part of the script's own stage.
+        if self.is_unasked or "data_position" in self.stage.parts:
             self.expect_plain_loop()
 
     def expect_plain_loop(self) -> None:
@@ -173,9 +181,11 @@ class RankSession:
 
     def _notice_update(self, last_step: int, updated: set[int], optimizer: object) -> None:
         """Raises ProtectionTooLow. ``updated``: ids of the optimizers that have made an update since ``last_step``."""
-        if self.reporter.status_page is None or self.stage.job_steps != last_step:  # a fork, or the script continues the stage
+        # A fork, or the script continues the stage.
+        if self.reporter.status_page is None or self.stage.job_steps != last_step:
             return
-        if not self.is_unasked and id(optimizer) not in updated:  # ``run.step`` or ``run.restore`` may follow
+        # ``run.step`` or ``run.restore`` may follow.
+        if not self.is_unasked and id(optimizer) not in updated:
             updated.add(id(optimizer))
             return
         self._expects_plain_loop = False
@@ -191,22 +201,26 @@ class RankSession:
         self.stop.is_watched = True
         if self.reporter.status_page:
             self.reporter.status_page.attach()
-        if counting := sys.modules.get(COUNTING):
+        counting = sys.modules.get(COUNTING)
+        if counting:
             counting.stop_counting()
 
     def may_abandon_stage(self, error: Exception) -> bool:
         """Return whether training may go on after ``error``. It may not if it has failed to load its saved state."""
         if isinstance(error, StateUnavailable) or (isinstance(error, NoRoomForSnapshots) and not self.is_unasked):
             return False
-        if self.environment.trial and (self.environment.restore or self.snapshots.newest_step):  # a study must show the error
+        # A study must show the error.
+        if self.environment.trial and (self.environment.restore or self.snapshots.newest_step):
             return False
         return self.stage.restored or not self.stages.restored_steps
 
     def abandon_stage(self) -> int:
         """End a stage whose state cannot be saved. Its newest snapshot stays. Return the stage's steps in that one, or 0."""
-        stage, stages = self.stage, self.stages
+        stage = self.stage
+        stages = self.stages
         self.snapshots.wait_for_copy()
-        step, snapshot = max(stage.job_steps, stages.job_steps), self.snapshots.newest_step
+        step = max(stage.job_steps, stages.job_steps)
+        snapshot = self.snapshots.newest_step
         if self.snapshots.writer is not None:
             step, snapshot = self.agreement.abandonment(stages.begun) or (step, snapshot)
             self.agreement.post_abandonment(stages.begun, step, snapshot)
@@ -220,7 +234,8 @@ class RankSession:
             self.reporter.status_page.mark_terminated()
         agreed = self._close_writer()
         if self.snapshots.is_guarded and (abandonment := self.agreement.abandonment(self.stages.begun)):
-            self.stages.abandon(*abandonment, agreed)  # another rank has, after the last snapshot of this one
+            # Another rank has, after the last snapshot of this one.
+            self.stages.abandon(*abandonment, agreed)
             return
         regular = self.snapshots.regular_step
         last = regular if self.stage.weights.changed_since_step() else self.snapshots.newest_step
@@ -229,7 +244,8 @@ class RankSession:
     def _close_writer(self) -> int | None:
         """Return its ``agreed_step``."""
         self.snapshots.background.close()
-        writer, self.snapshots.writer = self.snapshots.writer, None
+        writer = self.snapshots.writer
+        self.snapshots.writer = None
         if writer is None:
             return None
         writer.close()
@@ -239,12 +255,14 @@ class RankSession:
 
     def pause(self, requested_step: int) -> None:
         """Take a snapshot and wait until KeepStep ends this process to move the job. Continue only if the job is being stopped."""
-        stage, writer = self.stage, self.snapshots.writer
+        stage = self.stage
+        writer = self.snapshots.writer
         if self.stop.requested or stage.delays_snapshot:
             return
         if writer is not None:
             self.snapshots.wait_for_copy()
-            # Gradients of an open accumulation window cannot be divided among another number of ranks.
+            # Gradients of an open accumulation window cannot be divided among another number of
+            # ranks.
             if self.framework.capture(stage.parts)[1].window and stage.job_steps < requested_step + LONGEST_WINDOW:
                 return
             if writer.newest < stage.job_steps:
@@ -259,7 +277,8 @@ class RankSession:
 
     def save_last_step(self, is_regular: bool = True) -> None:
         """Take a snapshot of the last step now, unless the next step has begun. ``is_regular``: no other code has run since that step."""
-        stage, writer = self.stage, self.snapshots.writer
+        stage = self.stage
+        writer = self.snapshots.writer
         self.snapshots.wait_for_copy()
         if stage.delays_snapshot and (is_regular or self.stop.requested):
             return
@@ -290,13 +309,15 @@ class RankSession:
             self.reporter.tracer.stop()
         if self._failed:
             if self.reporter.status_page and self.reporter.metrics:
-                self.reporter.metrics.salvage()  # NaN in the last steps decides where a restart resumes
+                # NaN in the last steps decides where a restart resumes.
+                self.reporter.metrics.salvage()
             self.snapshots.background.close()
             if self.stages.is_automatic and self.stage.restored and self.environment.place.world_size == 1:
                 self._leave_failed_trial()
             return
         self.reporter.settle_metrics()
-        saved, snapshots = True, self.snapshots
+        saved = True
+        snapshots = self.snapshots
         self.save_last_step(is_regular=False)
         if snapshots.writer is not None:
             snapshots.pin_newest()

@@ -38,7 +38,8 @@ def step_down(report: ProtectionReport, has_abandoned: bool = False) -> None:
 
     Raises ProtectionTooLow, and StateError if the training would ignore a state that KeepStep has saved. One that
     ``has_abandoned`` its snapshots ignores none."""
-    environment, session = read_environment(), _find_session()
+    environment = read_environment()
+    session = _find_session()
     if session is None and _mark_if_beside(environment):
         step_aside(report)
         return
@@ -68,7 +69,8 @@ def step_aside(report: ProtectionReport) -> None:
     stepped_aside.add(threading.get_native_id())
     text = f"A training has no snapshots, and its protection is {report.level}. {report.text}"
     leave_note(environment.shm, environment.place.rank, EventReason.SNAPSHOTS_DEGRADED, text, text)
-    if report.level is ProtectionLevel.NONE and environment.restore:  # the coordinator sees only the other training
+    # The coordinator sees only the other training.
+    if report.level is ProtectionLevel.NONE and environment.restore:
         text = f"A training got no saved state, so it may have started over. {report.text}"
         leave_note(environment.shm, environment.place.rank, EventReason.STARTED_OVER, str(environment.place.generation), text)
     print(f"keepstep: Protection: {report.level}. {report.text}", file=sys.stderr, flush=True)
@@ -99,7 +101,8 @@ def _read_status(environment: RankConfig) -> StatusView:
 def leave_trainer() -> None:
     """Call it when ``fit`` or ``train`` has returned. A script without KeepStep's calls may then be silent for any time."""
     stepped_aside.discard(threading.get_native_id())
-    if session := _find_session():
+    session = _find_session()
+    if session:
         if session.is_unasked:
             session.release_parts()
         session.leave_trainer()
@@ -121,7 +124,8 @@ def _end_step_down(environment: RankConfig) -> None:
         if status_page.read().reports_steps:
             return
         status_page.leave_trainer()
-    if counting := sys.modules.get(COUNTING):
+    counting = sys.modules.get(COUNTING)
+    if counting:
         counting.check_next_update()
 
 
@@ -143,9 +147,11 @@ def _find_session() -> RankSession | None:
 
 def open_stages() -> StageSequence:
     """End the current stage, and return this rank's stages, also if the process has not joined the job."""
-    from keepstep.rank.stages.sequence import StageSequence  # most scripts that step down never need it
+    # Most scripts that step down never need it.
+    from keepstep.rank.stages.sequence import StageSequence
 
-    if session := _find_session():
+    session = _find_session()
+    if session:
         session.end_stage()
         return session.stages
     environment = read_environment()

@@ -15,9 +15,11 @@ class StopHandler:
     """``is_alone``: this rank cannot agree with any other, so it stops as soon as it is asked to."""
 
     def __init__(self, agreement: RankAgreement, is_alone: bool) -> None:
-        self._agreement, self._is_alone = agreement, is_alone
+        self._agreement = agreement
+        self._is_alone = is_alone
         self.requested = False
-        self.is_watched = True  # False: no loop asks ``run.should_stop``, so SIGTERM must end the process as usual
+        # False: no loop asks ``run.should_stop``, so SIGTERM must end the process as usual.
+        self.is_watched = True
         self.seen = False  # ``run.should_stop`` returned True
 
     def is_due(self, job_steps: int) -> bool:
@@ -38,7 +40,8 @@ class StopHandler:
             return
 
         def on_sigterm(number: int, frame: FrameType | None) -> None:
-            is_only_handler = not callable(previous) and signal.getsignal(number) is on_sigterm  # a library's handler may call this one
+            # A library's handler may call this one.
+            is_only_handler = not callable(previous) and signal.getsignal(number) is on_sigterm
             if is_only_handler and prepare_termination():
                 signal.signal(number, signal.SIG_DFL)
                 signal.raise_signal(number)

@@ -78,7 +78,8 @@ class IncidentCost(Incident):
     currency: str | None
 
 
-MetricPoint = tuple[int, str, float | None, float | None, float | None]  # step, time, value, min, max; a list in JSON
+# Step, time, value, min, max; a list in JSON.
+MetricPoint = tuple[int, str, float | None, float | None, float | None]
 
 
 class Metric(TypedDict):

@@ -62,7 +62,8 @@ def local_shard(array: Any) -> Any:
         return (getattr(inner, "__dict__", {}).get("_values") or [array])[0]
     if not is_torch_tensor(array):
         return array
-    if inner := inner_tensors(array):
+    inner = inner_tensors(array)
+    if inner:
         return local_shard(max(inner.values(), key=lambda tensor: tensor.numel()))
     return getattr(array, "ds_tensor", array)
 
@@ -94,7 +95,8 @@ def sample_values(array: Any) -> Any:
         places = np.linspace(0, local_size(array) - 1, min(local_size(array), SAMPLED)).astype(np.int64)
         if not is_torch_tensor(array):
             return array.flat[places].astype(np.float64 if array.dtype.kind != "c" else np.complex128)
-        if not array.untyped_storage().size() or array.is_complex():  # fully_shard frees the memory of gathered parameters
+        # fully_shard frees the memory of gathered parameters.
+        if not array.untyped_storage().size() or array.is_complex():
             return None
         index = np.unravel_index(places, tuple(array.shape) or (1,))
         picked = sys.modules["torch"].atleast_1d(array.detach())[tuple(axis.tolist() for axis in index)]

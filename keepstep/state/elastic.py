@@ -29,13 +29,16 @@ def adapt_local_state(
             f"it was saved in the middle of an accumulation window, whose gradients belong to {saved_by} ranks. "
             "Use a checkpoint from the end of a window, or the same number of ranks"
         )
-    if refused := [key for own in owns.values() for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]:
+    refused = [key for own in owns.values() for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]
+    if refused:
         raise StateError(f"state at {min(refused)} cannot be used with another number of ranks")
-    base, reseed = owns[rank % saved_by], []
+    base = owns[rank % saved_by]
+    reseed = []
     adapted = RankLocalState(**{name: copy_tree(getattr(base, name)) for name, rule in ON_RESIZE.items() if rule == "copy"})
     for name in dict.fromkeys(name for own in owns.values() for name in own.parts):
         states = [own.parts.get(name) for own in owns.values()]
-        if 0 in owns and name in owns[0].lead and name in owns[0].parts:  # the next forward pass copies rank 0's buffers to all ranks
+        # The next forward pass copies rank 0's buffers to all ranks.
+        if 0 in owns and name in owns[0].lead and name in owns[0].parts:
             adapted.parts[name] = _merge_nodes(name, [owns[0].parts[name]])
         elif name in generators and not all(trees_equal(states[0], state) for state in states[1:]):
             adapted.parts[name] = copy_tree(base.parts[name])

@@ -103,7 +103,8 @@ def _constructor_arguments(kind: type) -> frozenset[str]:
 
 def _arguments(owner: Any) -> dict[str, Any]:
     """Return the numbers that an object keeps under the names of its constructor's arguments, such as ``patience`` or ``decay``."""
-    if type(owner).__module__.startswith("keepstep.") or hasattr(type(owner), "__iter__"):  # data, whose position depends on them
+    # Data, whose position depends on them.
+    if type(owner).__module__.startswith("keepstep.") or hasattr(type(owner), "__iter__"):
         return {}
     kind: type = type(owner)
     fields = getattr(owner, "__dict__", {})
@@ -114,7 +115,8 @@ class PartHyperparameters:
     """The settings of the parts. Create it before they are restored. Subclasses add the optimizers of a framework."""
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
-        held = (getattr(part, "__dict__", {}).get("attribute_owners", {}) for part in parts.values())  # callbacks, see ``attributes``
+        # Callbacks, see ``attributes``.
+        held = (getattr(part, "__dict__", {}).get("attribute_owners", {}) for part in parts.values())
         self._owners = {name: owner for owners in held for name, owner in owners.items()}
         self._objects = self._owners | {name: part for name, part in parts.items() if self.has_arguments(part)}
         self._arguments = {name: found for name, owner in self._objects.items() if (found := _arguments(owner))}
@@ -123,7 +125,8 @@ class PartHyperparameters:
         self._optimizer_changes: list[HyperparameterChange] = []
         self._argument_changes: list[HyperparameterChange] = []
         self.is_other_job = False  # than the one that saved the restored state
-        self.is_rebuilt = False  # the script may have built its parts as they were at the restored step
+        # The script may have built its parts as they were at the restored step.
+        self.is_rebuilt = False
 
     def has_arguments(self, part: Any) -> bool:
         """Whether the part's settings are plain attributes that its ``load_state_dict`` may overwrite."""
@@ -155,7 +158,8 @@ class PartHyperparameters:
     def load(self, text: str | None, is_other_job: bool, is_rebuilt: bool = False) -> None:
         """Take the record of the restored snapshot, a result of ``state``."""
         self._old = unflatten_tree(json.loads(text), []) if text else {}
-        self.is_other_job, self.is_rebuilt = is_other_job, is_rebuilt
+        self.is_other_job = is_other_job
+        self.is_rebuilt = is_rebuilt
 
     def merge(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Apply the changed settings to parts that were just restored, and return them."""
@@ -168,15 +172,20 @@ class PartHyperparameters:
         for name, arguments in self._arguments.items():
             owner = self._objects[name]
             for key, new in arguments.items():
-                old, saved = before.get(name, {}).get(key, new), getattr(owner, key, new)
+                old = before.get(name, {}).get(key, new)
+                saved = getattr(owner, key, new)
                 if old == new or trees_equal(old, new) or (saved == new and name not in self._owners):
                     continue
                 note = ""
                 if saved == old and self.is_other_job:
                     setattr(owner, key, new)
-                elif saved == old:  # the job is unchanged, so the value differs at every start, as a drawn seed does
+                elif saved == old:
+                    # The job is unchanged, so the value differs at every start, as a drawn seed
+                    # does.
                     note = NEEDS_RETRY
-                    arguments[key], self._text = old, None  # so that a retry still sees the change
+                    # So that a retry still sees the change.
+                    arguments[key] = old
+                    self._text = None
                 elif saved != new:
                     note = KEPT.format(saved=format_value(saved))
                 yield HyperparameterChange(f"{name}.{key}", old, new, note)

@@ -34,7 +34,8 @@ def iter_leaves(tree: Any, path: TreePath = (), above: tuple[int, ...] = ()) -> 
     ):
         yield path, tree
     elif not SCALARS.issuperset(map(type, tree.values() if isinstance(tree, dict) else tree)):
-        for key, item in list(tree.items()) if isinstance(tree, dict) else enumerate(list(tree)):  # a loader's thread may change it
+        # A loader's thread may change it.
+        for key, item in list(tree.items()) if isinstance(tree, dict) else enumerate(list(tree)):
             yield from iter_leaves(item, (*path, key), (*above, id(tree)))
 
 
@@ -55,7 +56,8 @@ def write_in_place(target: Any, value: Any) -> bool:
             write_in_place(tensor, getattr(value, name))
     else:
         with sys.modules["torch"].inference_mode(target.is_inference()):
-            once = tuple(slice(None if stride else 1) for stride in target.stride())  # an expanded tensor refuses a copy
+            # An expanded tensor refuses a copy.
+            once = tuple(slice(None if stride else 1) for stride in target.stride())
             target.detach()[once].copy_(value.detach()[once])
     return True
 
@@ -80,10 +82,12 @@ def _fits(target: Any, value: Any) -> bool:
         return both and target.flags.writeable and (target.shape, target.dtype) == (value.shape, value.dtype)
     if (target.shape, target.dtype, target.layout) != (value.shape, value.dtype, value.layout):
         return False
-    mine, theirs = inner_tensors(target), inner_tensors(value)
+    mine = inner_tensors(target)
+    theirs = inner_tensors(value)
     if not mine and not theirs:
         return True
-    with contextlib.suppress(RuntimeError):  # tensors among the settings of a subclass cannot be compared
+    # Tensors among the settings of a subclass cannot be compared.
+    with contextlib.suppress(RuntimeError):
         alike = type(target) is type(value) and mine.keys() == theirs.keys() and _settings(target) == _settings(value)
         return alike and all(_fits(tensor, theirs[name]) for name, tensor in mine.items())
     return False
@@ -96,7 +100,8 @@ def _settings(tensor: Any) -> Any:
 class _OriginalArray(NamedTuple):
     path: TreePath
     array: weakref.ref[Any]
-    memory: weakref.ref[Any] | None  # None: the array cannot stand in for another one, even if nothing else uses it
+    # None: the array cannot stand in for another one, even if nothing else uses it.
+    memory: weakref.ref[Any] | None
 
 
 class OriginalArrays:
@@ -126,7 +131,8 @@ class OriginalArrays:
         """Like ``replaced``, for a snapshot that does not list them. ``in_place`` names the trees that the script has never replaced."""
         found = {}
         for name, held in self._held.items():
-            users, is_new = Counter(id(array) for _, array in held), is_tree(parts[name]) and name not in in_place
+            users = Counter(id(array) for _, array in held)
+            is_new = is_tree(parts[name]) and name not in in_place
             found[name] = [format_path(path) for path, array in held if is_new or (users[id(array)] > 1 and path[:1] != ("param_groups",))]
         return found
 
@@ -136,9 +142,11 @@ class OriginalArrays:
         if own is None:
             return parts
         for name, found in held.items():
-            contents, replaced = _contents(parts[name]), set(own.replaced[name])
+            contents = _contents(parts[name])
+            replaced = set(own.replaced[name])
             for path, original in found:
-                if (value := leaf_at(contents, path)) is not None:
+                value = leaf_at(contents, path)
+                if value is not None:
                     contents = _set_leaf(
                         contents, path, _choose_array(original, value, format_path(path) in replaced, name in own.on_device)
                     )
@@ -187,7 +195,8 @@ def _arrays(part: Any) -> Iterator[tuple[TreePath, Any]]:
         return ((path, leaf) for path, leaf in iter_leaves(_contents(part)) if is_torch_tensor(leaf) and path[2:3] != ("params",))
     if accelerator_type() is None:
         return iter(())
-    if isinstance_by_name(part, "torch.nn.Module"):  # torchmetrics keeps its state in plain attributes
+    # Torchmetrics keeps its state in plain attributes.
+    if isinstance_by_name(part, "torch.nn.Module"):
         found: Any = (((name, key), value) for name, fields in _contents(part).items() for key, value in fields.items())
     else:
         found = _attribute_leaves(_contents(part))
@@ -221,7 +230,8 @@ def _memory(array: Any) -> weakref.ref[Any] | None:
         return weakref.ref(array) if array.flags.owndata else None
     torch = sys.modules["torch"]
     ordinary = type(array) is torch.Tensor and array.layout is torch.strided and not (array.requires_grad or array.is_inference())
-    if not ordinary or array._base is not None or not array.untyped_storage().resizable():  # the last is NumPy's memory
+    # The last is NumPy's memory.
+    if not ordinary or array._base is not None or not array.untyped_storage().resizable():
         return None
     return weakref.ref(array.untyped_storage()) if array.is_contiguous() else None
 
@@ -241,7 +251,8 @@ def _set_leaf(tree: Any, path: TreePath, value: Any) -> Any:
     if not path:
         return value
     key = path[0]
-    if (item := _set_leaf(tree[key], path[1:], value)) is not tree[key]:
+    item = _set_leaf(tree[key], path[1:], value)
+    if item is not tree[key]:
         if isinstance(tree, tuple):
             return tuple.__new__(type(tree), (*tree[:key], item, *tree[key + 1 :]))
         tree[key] = item

@@ -28,7 +28,8 @@ def get_part_state(part: Any) -> Any:
         return part.state_dict()
     if hasattr(part, "bit_generator"):  # numpy.random.Generator
         return part.bit_generator.state
-    if hasattr(part, "get_state") and hasattr(part, "set_state"):  # torch.Generator, numpy.random.RandomState
+    # torch.Generator, numpy.random.RandomState.
+    if hasattr(part, "get_state") and hasattr(part, "set_state"):
         return part.get_state()
     if isinstance(part, random.Random):
         return _python_state(part.getstate())
@@ -71,7 +72,8 @@ def refill_container(part: Any, state: Any) -> bool:
 def _refill_items(part: Any, state: Any) -> None:
     """Keep the items that can be refilled too, because the script may hold them under other names."""
     old, new = (dict(each.items() if isinstance(each, dict) else enumerate(each)) for each in (part, state))
-    shared = {key for key, count in Counter(map(id, old.values())).items() if count > 1}  # as in [[]] * 3
+    # As in [[]] * 3.
+    shared = {key for key, count in Counter(map(id, old.values())).items() if count > 1}
     items = {
         key: old[key] if key in old and id(old[key]) not in shared and refill_container(old[key], item) else item
         for key, item in new.items()
@@ -90,7 +92,8 @@ def is_new_state(value: Any, part: Any) -> bool:
 
 
 def _is_array(value: Any) -> bool:
-    return hasattr(type(value), "shape") and not hasattr(type(value), "assign")  # TensorFlow's variables change in place
+    # TensorFlow's variables change in place.
+    return hasattr(type(value), "shape") and not hasattr(type(value), "assign")
 
 
 def is_generator(part: Any) -> bool:

@@ -28,7 +28,8 @@ _STATEFUL_LOADER = "torchdata.stateful_dataloader.stateful_dataloader"
 _STATEFUL_WORKER = "torchdata.stateful_dataloader.worker"
 _NODE_LOADER = "torchdata.nodes.loader"
 _IMPORT_MARK = "keepstep_is_imported"  # attribute of a loader
-_starts_imported = ContextVar("starts_imported", default=False)  # a StatefulDataLoader with imported state is starting
+# A StatefulDataLoader with imported state is starting.
+_starts_imported = ContextVar("starts_imported", default=False)
 _is_restricted = ContextVar("is_restricted", default=False)
 
 

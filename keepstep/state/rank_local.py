@@ -17,18 +17,27 @@ class RankLocalState:
 
     parts: dict[str, Any] = field(default_factory=dict, metadata=REBUILT)
     random: dict[str, Any] = field(default_factory=dict, metadata=REBUILT)  # the global generators
-    window: dict[str, Any] = field(default_factory=dict, metadata=REFUSED)  # an open accumulation window
-    buckets: dict[str, Any] = field(default_factory=dict, metadata=DROPPED)  # the order of DDP's gradient buckets, by part
-    lead: list[str] = field(default_factory=list, metadata=DROPPED)  # parts that all ranks take from rank 0 in a resize
-    requires_grad: dict[str, dict[str, bool]] = field(default_factory=dict, metadata=COPIED)  # flags that training has changed
-    on_device: dict[str, Any] = field(default_factory=dict, metadata=COPIED)  # by part, the tensors that were on an accelerator
-    replaced: dict[str, list[str]] = field(default_factory=dict, metadata=COPIED)  # see ``OriginalArrays``
+    # An open accumulation window.
+    window: dict[str, Any] = field(default_factory=dict, metadata=REFUSED)
+    # The order of DDP's gradient buckets, by part.
+    buckets: dict[str, Any] = field(default_factory=dict, metadata=DROPPED)
+    # Parts that all ranks take from rank 0 in a resize.
+    lead: list[str] = field(default_factory=list, metadata=DROPPED)
+    # Flags that training has changed.
+    requires_grad: dict[str, dict[str, bool]] = field(default_factory=dict, metadata=COPIED)
+    # By part, the tensors that were on an accelerator.
+    on_device: dict[str, Any] = field(default_factory=dict, metadata=COPIED)
+    # See ``OriginalArrays``.
+    replaced: dict[str, list[str]] = field(default_factory=dict, metadata=COPIED)
     elastic: bool = field(default=False, metadata=DROPPED)  # the script passed elastic=True
     attached: dict[str, Any] = field(default_factory=dict, metadata=COPIED)  # see ``Stage.attach``
     nonfinite_since: int = field(default=0, metadata=DROPPED)  # see ``MetricPublisher``
-    lora: dict[str, str] = field(default_factory=dict, metadata=DROPPED)  # by part, what an export needs to know about its adapter
-    has_own_replica: bool = field(default=False, metadata=COPIED)  # replicas differ, so the own tree holds the shared state too
-    unknown: dict[str, Any] = field(default_factory=dict, metadata=REFUSED)  # the keys that a later version has added
+    # By part, what an export needs to know about its adapter.
+    lora: dict[str, str] = field(default_factory=dict, metadata=DROPPED)
+    # Replicas differ, so the own tree holds the shared state too.
+    has_own_replica: bool = field(default=False, metadata=COPIED)
+    # The keys that a later version has added.
+    unknown: dict[str, Any] = field(default_factory=dict, metadata=REFUSED)
 
     @classmethod
     def from_tree(cls, tree: dict[str, Any]) -> RankLocalState:
@@ -40,5 +49,6 @@ class RankLocalState:
         return {"parts": self.parts, "random": self.random} | {key: value for key in _KEYS if (value := getattr(self, key))} | self.unknown
 
 
-ON_RESIZE = {each.name: each.metadata["resize"] for each in fields(RankLocalState)}  # the import fails if a field does not say it
+# The import fails if a field does not say it.
+ON_RESIZE = {each.name: each.metadata["resize"] for each in fields(RankLocalState)}
 _KEYS = [name for name in ON_RESIZE if name != "unknown"]

@@ -101,7 +101,8 @@ class ReadBatch:
         elif not array.shape:
             self._copies[array.holder].append(_PendingRead(array, ArrayRange(array.spec.path, 0, array.spec.size), (), target[None]))
         elif math.prod(target.shape):
-            rows, row_size = range(array.shape[0])[box[0] if box else slice(None)], array.spec.size // array.shape[0]
+            rows = range(array.shape[0])[box[0] if box else slice(None)]
+            row_size = array.spec.size // array.shape[0]
             step = max(1, CHUNK // row_size)
             for at in range(0, len(rows), step):
                 wanted = ArrayRange(array.spec.path, rows[at] * row_size, min(step, len(rows) - at) * row_size)
@@ -120,7 +121,8 @@ class ReadBatch:
 
 def _put(copy: _PendingRead, data: memoryview) -> None:
     array, _, within, target = copy
-    shape, box = (-1, *array.shape[1:]), (slice(None), *within)
+    shape = (-1, *array.shape[1:])
+    box = (slice(None), *within)
     if array.spec.kind != "torch":
         target[...] = sys.modules["numpy"].frombuffer(data, array.dtype).reshape(shape)[box]
         return

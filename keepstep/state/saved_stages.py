@@ -15,8 +15,10 @@ from keepstep.state.stage_keys import StageKey
 
 STAGES = "keepstep:stages"
 REPLICA = "keepstep:replica"  # see ``RankLocalState.has_own_replica``
-HYPERPARAMETERS = "hyperparameters"  # the last field of a key is attached state, because release 0.2 reads no longer keys
-SOURCE_FOLDERS = "source_folders"  # attached to the state of ``start_from`` until its stage saves its own: see ``RestoreConfig``
+# The last field of a key is attached state, because release 0.2 reads no longer keys.
+HYPERPARAMETERS = "hyperparameters"
+# Attached to the state of ``start_from`` until its stage saves its own: see ``RestoreConfig``.
+SOURCE_FOLDERS = "source_folders"
 
 
 @dataclass(frozen=True)
@@ -29,7 +31,8 @@ class SavedStage:
     shared: Any
     own: RankLocalState
     finished: bool = False  # the script went on to another stage after this step
-    reseed: tuple[str, ...] = ()  # random generators that need a new seed, because this rank is new; not saved
+    # Random generators that need a new seed, because this rank is new; not saved.
+    reseed: tuple[str, ...] = ()
 
     def split(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return its trees as they are saved: (shared, own)."""
@@ -57,8 +60,10 @@ def pack_stages(stages: Sequence[SavedStage], current: int) -> tuple[dict[str, A
 
 def unpack_stages(step: int, shared: dict[str, Any], own: dict[str, Any]) -> tuple[list[SavedStage], int]:
     """Return the arguments of ``pack_stages`` for the snapshot of the job's ``step``."""
-    shared, own = dict(shared), dict(own)
-    rows = own.pop(STAGES, None) or [([""], step, [], False, None)]  # written before jobs had stages
+    shared = dict(shared)
+    own = dict(own)
+    # Written before jobs had stages.
+    rows = own.pop(STAGES, None) or [([""], step, [], False, None)]
     others = shared.pop(STAGES, [None])
     stages = [
         SavedStage(StageKey(*key), steps, generators, *_join(its_shared if its_own else shared, its_own or own), finished)

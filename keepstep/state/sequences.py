@@ -20,7 +20,9 @@ NAMED = "keepstep:namedtuple"  # ``{NAMED: [module, class, *fields], "values": a
 # Each of these stands for a list.
 STACKED = "keepstep:stacked"  # ``{STACKED: an array with one row for each entry}``
 NUMBERS = "keepstep:numbers"  # the same for numbers of Python
-COLUMNS = "keepstep:columns"  # ``{COLUMNS: a container like each entry, with a list in each field, "padding": a list of that length}``
+# ``{COLUMNS: a container like each entry, with a list in each field, "padding": a list of that
+# length}``.
+COLUMNS = "keepstep:columns"
 GROUPS = "keepstep:groups"  # ``{GROUPS: one list for each form, "order": the group of each entry}``
 
 LONG_LIST = 1024  # entries
@@ -63,7 +65,8 @@ def _to_columns(entries: list[Any], depth: int = 0) -> Any:
         raise StateError(_TOO_DEEP)
     if not entries:
         return entries
-    first, forms = entries[0], _forms_of(entries)
+    first = entries[0]
+    forms = _forms_of(entries)
     if forms.count(forms[0]) < len(forms):
         return _to_groups(entries, forms, depth)
     if type(first) in _NUMBER_TYPES:
@@ -139,18 +142,21 @@ def _unpack_node(node: dict[Any, Any], convert: NodeConverter) -> Any:
         return tuple.__new__(_find_named(*_require_list(node[NAMED])), _require_list(node["values"]))
     if COLUMNS in node:
         columns = map(_require_list, _values_of(node[COLUMNS]))
-        padding = _require_list(node["padding"])  # each container costs a saved byte, or forged nesting would multiply them
+        # Each container costs a saved byte, or forged nesting would multiply them.
+        padding = _require_list(node["padding"])
         return [_rebuild(node[COLUMNS], row[1:]) for row in zip(padding, *columns, strict=True)]
     if GROUPS in node:
         groups = [iter(_require_list(group)) for group in _require_list(node[GROUPS])]
         return [next(groups[number]) for number in _require_list(node["order"])]
-    if (array := node.get(STACKED, node.get(NUMBERS))) is None:
+    array = node.get(STACKED, node.get(NUMBERS))
+    if array is None:
         return convert(node)
     if not is_array(array, type(array)) or not array.nbytes or (NUMBERS in node and array.ndim != 1):
         raise ValueError("a column has the wrong type or shape")
     if NUMBERS in node:
         return array.tolist()
-    return [row.clone() if is_torch_tensor(row) else row.copy() for row in array]  # a view would keep all rows in memory
+    # A view would keep all rows in memory.
+    return [row.clone() if is_torch_tensor(row) else row.copy() for row in array]
 
 
 def _require_list(value: Any) -> list[Any]:

@@ -18,9 +18,11 @@ from keepstep.state.tree import StateError
 
 SCATTERED = "keepstep:scattered"
 ARRAY = "keepstep:jax"  # a JAX array is ``{ARRAY: description, "data": an array or a shard}``
-FLAT = "keepstep:flat"  # a flattened array is ``{FLAT: its real shape, "data": a shard with one dimension}``
+# A flattened array is ``{FLAT: its real shape, "data": a shard with one dimension}``.
+FLAT = "keepstep:flat"
 ENGINE = "keepstep:deepspeed"  # beside the weights of a module: the rest of its engine's state
-SUBCLASS = "keepstep:subclass"  # a tensor subclass is ``{SUBCLASS: its class, "inner": {attribute: an array or a node}, ...}``
+# A tensor subclass is ``{SUBCLASS: its class, "inner": {attribute: an array or a node}, ...}``.
+SUBCLASS = "keepstep:subclass"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +64,8 @@ def plan_copies(wanted: ShardBox, pieces: Sequence[ShardBox]) -> list[ShardCopy]
                 continue
             copies.append(ShardCopy(number, _relative_slices(common, piece), _relative_slices(common, wanted)))
             left += _subtract_box(box, common)
-        if not (missing := left):
+        missing = left
+        if not missing:
             break
     if missing:
         lacking = sum(box.size for box in missing)
@@ -81,7 +84,8 @@ def intersect_boxes(a: ShardBox, b: ShardBox) -> ShardBox | None:
 def _subtract_box(box: ShardBox, hole: ShardBox) -> list[ShardBox]:
     """Return ``box`` without ``hole``, which is inside it, as at most two slabs per dimension."""
     slabs = []
-    offset, shape = list(box.offset), list(box.shape)
+    offset = list(box.offset)
+    shape = list(box.shape)
     for d in range(len(shape)):
         before = hole.offset[d] - offset[d]
         after = offset[d] + shape[d] - hole.offset[d] - hole.shape[d]
@@ -136,7 +140,8 @@ class ShardLocations:
     """Where several old ranks have their pieces of an array, as (rank, offset, shape). Arrays that are sharded alike share this object."""
 
     def __init__(self, rows: Sequence[tuple[Any, ...]], near: int) -> None:
-        self.rows, self._near = rows, near
+        self.rows = rows
+        self._near = near
         self._found: dict[ShardBox, list[int]] = {}
 
     def find_overlapping(self, wanted: ShardBox) -> list[int]:
@@ -156,7 +161,8 @@ class DistributedPieces(LazyList):
     ``holder`` returns that of an old rank."""
 
     def __init__(self, sources: Sequence[tuple[SavedArray, ShardLocations]], holder: Callable[[int], ArraySource]) -> None:
-        self._sources, self._holder = sources, holder
+        self._sources = sources
+        self._holder = holder
         self._made: dict[tuple[SavedArray, int], list[Any]] = {}
 
     def __len__(self) -> int:

@@ -25,8 +25,10 @@ class HyperparameterHashes:
         """Return a copy with further groups. One that is empty or cannot be read is left out."""
         groups = self.hashes.split()
         for name, read in readers.items():
-            with suppress(Exception):  # the script's objects may fail in any way, as lazy parameters do
-                if values := read():
+            # The script's objects may fail in any way, as lazy parameters do.
+            with suppress(Exception):
+                values = read()
+                if values:
                     groups.append(f"{name}:{blake2b(ascii(values).encode(), digest_size=4).hexdigest()}")
         return replace(self, hashes=" ".join(groups))
 

@@ -13,12 +13,14 @@ from dataclasses import dataclass
 
 from keepstep.state.stage_hyperparameters import find_differences
 
-# Options and variables that a shell script fills in differently after a restart. They say where a stage runs, not what it trains.
+# Options and variables that a shell script fills in differently after a restart. They say where a
+# stage runs, not what it trains.
 _CHANGING_NAME = re.compile(
     r"(.*[-_.])?(n?nodes?|(?<!lora.)rank|world|master|addr|address|url|host|hostname|port|devices|resume|restarts?|attempt|wandb)([-_.].*)?",
     re.IGNORECASE,
 )
-# Checkpoints store hashes of what this pattern leaves, so it must not change. That is why the trackers have their own, wider one.
+# Checkpoints store hashes of what this pattern leaves, so it must not change. That is why the
+# trackers have their own, wider one.
 _TIME_OR_ID = re.compile(r"\d{4}-?\d\d-?\d\d[\d:_T-]*|\d{10}|\b[0-9a-f]{8}-[0-9a-f-]{27}|\S*/tmp\.\w+")
 
 
@@ -39,7 +41,8 @@ class StageKey:
 
 def stable_words(words: Sequence[str]) -> list[str]:
     """Return the words of a command without those that may differ at each start, such as ports, times and the checkpoint to resume."""
-    kept, is_value = [], False
+    kept = []
+    is_value = False
     for word in words:
         name, has_value, _ = word.partition("=")
         is_option = word.startswith("-")

@@ -19,13 +19,16 @@ from typing import Any
 
 MAX_DEPTH = 64
 SHARDED = "keepstep:sharded"  # see ``shards``
-SCALARS = frozenset({type(None), bool, int, float, str, bytes})  # as an array, bytes would need a new layout for each length
-MAPPINGS: dict[str, type] = {"d": dict, "o": OrderedDict, "c": Counter}  # by their tag in a skeleton
+# As an array, bytes would need a new layout for each length.
+SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+# By their tag in a skeleton.
+MAPPINGS: dict[str, type] = {"d": dict, "o": OrderedDict, "c": Counter}
 _TAGS = {kind: tag for tag, kind in MAPPINGS.items()}
 _SCALARS_AND_LISTS = SCALARS | {list}
 _NO_FLATTEN = "Convert it to a plain dense tensor first, or give its class __tensor_flatten__ and use `framework: pytorch`"
 
-# Element types of the safetensors format. Other types are stored as bytes (U8), with their name in our own table.
+# Element types of the safetensors format. Other types are stored as bytes (U8), with their name in
+# our own table.
 SAFETENSORS_TYPES = {
     "float64": "F64",
     "float32": "F32",
@@ -44,7 +47,8 @@ SAFETENSORS_TYPES = {
     "float8_e4m3fn": "F8_E4M3",
     "float8_e5m2": "F8_E5M2",
 }
-# The element types that a checkpoint may name. NumPy's own names end with their bytes, the others have their bits.
+# The element types that a checkpoint may name. NumPy's own names end with their bytes, the others
+# have their bits.
 _NUMPY_TYPE = re.compile(r"[<>|](?:b1|[iu][1248]|f(?:2|4|8|16)|c(?:8|16|32))")
 _NAMED_TYPE = re.compile(r"bool|(?:u?int|b?float|b?complex|bits)([1-8]|16|32|64|128)(?:x[248]|_e[0-9]m[a-z0-9_]+)?")
 

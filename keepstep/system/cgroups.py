@@ -32,7 +32,8 @@ def memory_limits(folders: Iterable[Path]) -> Iterator[int]:
         for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
             with contextlib.suppress(OSError, ValueError):  # "max" means no limit
                 yield int((folder / name).read_text())
-        if inherited := read_counter(folder / "memory.stat", "hierarchical_memory_limit"):  # in v1, also of hidden ancestors
+        inherited = read_counter(folder / "memory.stat", "hierarchical_memory_limit")
+        if inherited:  # in v1, also of hidden ancestors
             yield inherited
 
 

@@ -11,7 +11,8 @@ from collections.abc import Collection, Iterator
 
 from keepstep.system.process_stat import read_process_stat
 
-_PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
+_PR_SET_CHILD_SUBREAPER = 36
+_PR_GET_CHILD_SUBREAPER = 37
 
 
 def adopt_orphans() -> frozenset[int]:
@@ -23,7 +24,8 @@ def adopt_orphans() -> frozenset[int]:
 @contextlib.contextmanager
 def suspend_adoption() -> Iterator[None]:
     """Suspend ``adopt_orphans``, to start a daemon that outlives this process."""
-    prctl, before = ctypes.CDLL(None).prctl, ctypes.c_int()
+    prctl = ctypes.CDLL(None).prctl
+    before = ctypes.c_int()
     prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(before), 0, 0, 0)
     prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
     try:

@@ -19,8 +19,14 @@ from typing import Any
 
 IpAddress = IPv4Address | IPv6Address
 TcpEndpoint = tuple[IpAddress, int]
-ESTABLISHED, CLOSE_WAIT, LISTEN = 1, 8, 10  # the kernel's numbers for these TCP states
-_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _NLMSG_ERROR = 4, 20, 1, 2
+# The kernel's numbers for these TCP states.
+ESTABLISHED = 1
+CLOSE_WAIT = 8
+LISTEN = 10
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_NLM_F_REQUEST = 1
+_NLMSG_ERROR = 2
 _HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence number, port id
 _ANSWER = struct.Struct("=xB62xII")  # state, user id, inode
 
@@ -46,7 +52,8 @@ def find_socket(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
     if not _has_sock_diag():
         return next((one for one in iter_tcp_sockets() if (one.local, one.remote) == (local, remote)), None)
     found = _ask_kernel(local, remote)
-    return None if found is None or found.state == LISTEN else found  # without a match, the kernel answers with a listener at that port
+    # Without a match, the kernel answers with a listener at that port.
+    return None if found is None or found.state == LISTEN else found
 
 
 @functools.cache
@@ -61,7 +68,8 @@ def _ask_kernel(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
     """Look up one socket. The tables would take milliseconds on a large machine. Raises OSError if the kernel has no sock_diag."""
     family = socket.AF_INET if local[0].version == 4 else socket.AF_INET6
     request = struct.pack("=BBxxI", family, socket.IPPROTO_TCP, 0xFFFFFFFF)  # in any state
-    request += struct.pack("!HH16s16sIq", local[1], remote[1], local[0].packed, remote[0].packed, 0, -1)  # any interface, no cookie
+    # Any interface, no cookie.
+    request += struct.pack("!HH16s16sIq", local[1], remote[1], local[0].packed, remote[0].packed, 0, -1)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
         kernel.send(_HEADER.pack(_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0) + request)
         answer = kernel.recv(8192)
@@ -92,10 +100,12 @@ def iter_own_sockets() -> Iterator[socket.socket]:
     """Yield a copy of each TCP socket of this process, including those of native libraries. It is closed when the next one is due."""
     for name in os.listdir("/proc/self/fd"):
         try:
-            # Closing a copy of a file's descriptor would release the process's locks on it, so copy only sockets.
+            # Closing a copy of a file's descriptor would release the process's locks on it, so copy
+            # only sockets.
             if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
                 continue
-            # Without the flag, a default timeout that the script has set would make the library's socket non-blocking.
+            # Without the flag, a default timeout that the script has set would make the library's
+            # socket non-blocking.
             copy = socket.socket(-1, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(int(name)))
         except OSError:
             continue
@@ -110,7 +120,8 @@ def iter_own_sockets() -> Iterator[socket.socket]:
 def is_own_address(address: IpAddress) -> bool:
     """Whether the address belongs to this machine."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as one:
-        one.bind((str(address), 0))  # fails for other machines, unless the operator has set ip_nonlocal_bind
+        # Fails for other machines, unless the operator has set ip_nonlocal_bind.
+        one.bind((str(address), 0))
         if address.version == 4 and not address.is_loopback:
             with open("/proc/net/fib_trie") as routes:
                 return re.search(rf" {re.escape(str(address))}\n(?: +/.*\n)*? +/32 host LOCAL", routes.read()) is not None

@@ -33,7 +33,8 @@ class ValueDistance(NamedTuple):
     raw: float
     total: float  # beyond ``resolution``
     resolution: float  # the spacing of its type
-    trimmed: float | None  # without the eighth of the elements that differ most. None if rounding could dominate it
+    # Without the eighth of the elements that differ most. None if rounding could dominate it.
+    trimmed: float | None
 
 
 class StepComparison(NamedTuple):
@@ -79,12 +80,14 @@ def compare_step(before: StateSample, first: StateSample, repeated: StateSample,
 
 def measure_distance(path: str, before: SampleReading | None, first: SampleReading, repeated: SampleReading) -> ValueDistance:
     """A value that is new in this step, or has another size than before, counts as changed from zero."""
-    old, new = _to_floats(first), _to_floats(repeated)
+    old = _to_floats(first)
+    new = _to_floats(repeated)
     if len(old) != len(new):
         return ValueDistance(path, first.kind, False, math.inf, math.inf, 0.0, None)
     base = _to_floats(before) if before is not None and np.size(before.values) == len(old) else np.zeros(len(old))
     changed = (old != base) | (new != base)
-    change, error = abs(old - base)[changed], abs(new - old)[changed]
+    change = abs(old - base)[changed]
+    error = abs(new - old)[changed]
     spacing = first.epsilon * np.maximum(abs(old), abs(new))[changed]
     trimmed = None
     if first.kind in (ReadingKind.WEIGHT, ReadingKind.ARRAY) and len(error) >= FEWEST_CHANGED:
@@ -104,7 +107,8 @@ def judge_distances(distances: list[ValueDistance]) -> tuple[Verification, Value
     for each in unequal:
         if each.kind is ReadingKind.RATE and each.total >= DIFFERS:
             return Verification.DIFFERS, each
-    if large := [each for each in unequal if each.trimmed is not None]:  # kernels may round in other ways; then small ones prove nothing
+    large = [each for each in unequal if each.trimmed is not None]
+    if large:  # kernels may round in other ways; then small ones prove nothing
         verification, decisive = _judge_large_arrays(large)
         doubtful = [each for each in unequal if each.kind is not ReadingKind.MINOR and each.total >= DIFFERS_ALONE]
         return (Verification.UNVERIFIED, doubtful[0]) if verification.has_passed and doubtful else (verification, decisive)
@@ -116,7 +120,8 @@ def judge_distances(distances: list[ValueDistance]) -> tuple[Verification, Value
 
 
 def _judge_large_arrays(unequal: list[ValueDistance]) -> tuple[Verification, ValueDistance]:
-    trimmed = {each: each.trimmed for each in unequal if each.trimmed}  # a coarse type leaves most elements equal
+    # A coarse type leaves most elements equal.
+    trimmed = {each: each.trimmed for each in unequal if each.trimmed}
     if trimmed and (median(trimmed.values()) >= DIFFERS or max(trimmed.values()) >= DIFFERS_ALONE):
         return Verification.DIFFERS, next(each for each in trimmed if trimmed[each] >= DIFFERS)
     ordered = sorted(unequal, key=lambda each: each.raw)
@@ -160,5 +165,6 @@ def _describe_scope(paths: list[str], before: StateSample, first: StateSample) -
 
 
 def _describe_values(path: str, first: StateSample, repeated: StateSample) -> str:
-    old, new = np.ravel(first[path].values), np.ravel(repeated[path].values)
+    old = np.ravel(first[path].values)
+    new = np.ravel(repeated[path].values)
     return f"{path} ({old[0]:.6g}, now {new[0]:.6g})" if len(old) == len(new) == 1 else path

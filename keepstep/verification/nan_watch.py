@@ -35,14 +35,16 @@ class NanWatch:
     def _judge(self, counts: dict[str, int], are_weights: bool) -> bool | None:
         if are_weights:
             return any(counts.get(path) for path in self._clean) or self._is_mostly_nan(counts, set(counts))
-        # A plain tree does not say which arrays are weights. Those that train are most of those that change.
+        # A plain tree does not say which arrays are weights. Those that train are most of those
+        # that change.
         paths = self._trained or self._clean
         return None if paths.isdisjoint(counts) else self._is_mostly_nan(counts, paths)
 
     def _count_nan(self, sample: StateSample) -> dict[str, int]:
         counts = {}
         for path, reading in sample.items():
-            counts[path] = (reading.values != reading.values).tobytes().count(1)  # three times as fast as NumPy's sum
+            # Three times as fast as NumPy's sum.
+            counts[path] = (reading.values != reading.values).tobytes().count(1)
             first = self._first.setdefault(path, reading)
             if counts[path] or path in self._trained:
                 continue

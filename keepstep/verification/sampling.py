@@ -10,7 +10,9 @@ from keepstep.snapshot.transfer.host_copy import host_bytes
 from keepstep.state.arrays import is_jax_array, is_number, isinstance_by_name, local_shard
 from keepstep.verification.sketch import SampleReading, SelectedLeaves, StateSample, pack_sample
 
-RUNS, RUN_LENGTH = 32, 8  # neighbors share a cache line
+# Neighbors share a cache line.
+RUNS = 32
+RUN_LENGTH = 8
 ELEMENTS = RUNS * RUN_LENGTH  # of an array
 
 
@@ -45,7 +47,8 @@ class LateSample:
             stream = torch.accelerator.current_stream(joined.device)
             joined = joined.to("cpu", non_blocking=True)
             self._events.append(stream.record_event())
-        values, start = joined.numpy().real, 0
+        values = joined.numpy().real
+        start = 0
         for path, tensor in tensors.items():
             kind, _, epsilon = self._sample[path]
             end = start + tensor.numel()
@@ -75,8 +78,10 @@ def _find_places(size: int, device: Any = None) -> Any:
     numbers = np.arange(count) if device is None else sys.modules["torch"].arange(count, device=device)
     if size <= ELEMENTS:
         return numbers
-    run, gap = numbers // RUN_LENGTH, size // RUNS
-    shift = run * 2654435761 % (gap - RUN_LENGTH + 1)  # Knuth's multiplicative hash; else all runs may lie in the same columns
+    run = numbers // RUN_LENGTH
+    gap = size // RUNS
+    # Knuth's multiplicative hash; else all runs may lie in the same columns.
+    shift = run * 2654435761 % (gap - RUN_LENGTH + 1)
     return run * gap + shift + numbers % RUN_LENGTH
 
 
@@ -99,9 +104,11 @@ def _take_torch(tensor: Any) -> Any:
         tensor = local_shard(tensor)
     if type(tensor) not in plain:
         return None
-    places = _find_places(tensor.numel(), tensor.device)  # an error here must not leave a sample of only the small arrays
+    # An error here must not leave a sample of only the small arrays.
+    places = _find_places(tensor.numel(), tensor.device)
     try:
-        if not tensor.data_ptr() or (tensor.storage_offset() and not tensor.untyped_storage().size()):  # FSDP frees what it has gathered
+        # FSDP frees what it has gathered.
+        if not tensor.data_ptr() or (tensor.storage_offset() and not tensor.untyped_storage().size()):
             return None
         if tensor.dtype is torch.float32 and (data := host_bytes(tensor)):
             return np.frombuffer(data, np.float32).take(_find_places(tensor.numel()))

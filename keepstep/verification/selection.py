@@ -13,8 +13,14 @@ from keepstep.verification.sketch import ReadingKind, SelectedLeaves
 
 _Item = TypeVar("_Item")
 
-MAJOR_ARRAYS, MINOR_ARRAYS, NUMBERS = 4, 2, 8  # of a part
-MAX_KEYS, MAX_LEAVES, MAX_DEPTH = 16, 96, 8  # to visit in a tree
+# Of a part.
+MAJOR_ARRAYS = 4
+MINOR_ARRAYS = 2
+NUMBERS = 8
+# To visit in a tree.
+MAX_KEYS = 16
+MAX_LEAVES = 96
+MAX_DEPTH = 8
 LARGE_MAPPING = 4096  # of such a one, we see only the first keys
 
 
@@ -36,7 +42,8 @@ def choose_arrays(arrays: Mapping[_Item, Any], kind: ReadingKind, count: int = M
 
 def select_from_state(part: Any) -> SelectedLeaves:
     """The ``Selection`` for a tree, a random generator, or an object with ``state_dict``."""
-    numbers, arrays = [], {}
+    numbers = []
+    arrays = {}
     for path, leaf in _walk(get_part_state(part), "", MAX_DEPTH, MAX_LEAVES):
         if is_number(leaf):
             numbers.append((path, ReadingKind.NUMBER, leaf))

@@ -30,14 +30,17 @@ class SampleReading(NamedTuple):
     epsilon: float = 0.0
 
 
-SelectedLeaves = Iterable[tuple[str, ReadingKind, Any]]  # the path within a part, and a number or a live array
-LeafSelector = Callable[[Any], SelectedLeaves]  # takes the part as it is now, and holds none of its arrays
+# The path within a part, and a number or a live array.
+SelectedLeaves = Iterable[tuple[str, ReadingKind, Any]]
+# Takes the part as it is now, and holds none of its arrays.
+LeafSelector = Callable[[Any], SelectedLeaves]
 StateSample = dict[str, SampleReading]  # by path, which starts with the name of a part
 
 
 def pack_sample(sample: StateSample) -> bytes:
     """Return a line of JSON with a row for each reading, followed by the values."""
-    rows, chunks = [], []
+    rows = []
+    chunks = []
     for path, (kind, values, epsilon) in sample.items():
         chunks.append(_to_bytes(values))
         rows.append((path, kind, epsilon, "d" if isinstance(values, float) else values.dtype.char, len(chunks[-1])))
@@ -62,7 +65,8 @@ def unpack_sample(data: bytes) -> tuple[StateSample, bytes]:
 def split_sample(data: bytes) -> tuple[list[tuple[Any, ...]], bytes]:
     """Like ``unpack_sample``, but return rows of (path, kind, epsilon, type, bytes), which needs no NumPy."""
     line, _, data = data.partition(b"\n")
-    rows, rest = [], memoryview(data)
+    rows = []
+    rest = memoryview(data)
     for path, kind, epsilon, dtype, size in json.loads(line):
         rows.append((path, kind, epsilon, dtype, bytes(rest[:size])))
         rest = rest[size:]
@@ -81,6 +85,7 @@ def _to_bytes(values: Any) -> bytes:
 def has_trained(before: StateSample, after: StateSample) -> bool:
     """Return whether a weight has changed. If there are no weights, other arrays count, and without those, numbers."""
     for kinds in (ReadingKind.WEIGHT,), (ReadingKind.ARRAY, ReadingKind.MINOR), (ReadingKind.NUMBER, ReadingKind.RATE):
-        if paths := [path for path, reading in after.items() if reading.kind in kinds]:
+        paths = [path for path, reading in after.items() if reading.kind in kinds]
+        if paths:
             return any(path in before and not readings_equal(before[path], after[path]) for path in paths)
     return False

@@ -20,7 +20,9 @@ from orchestrator.core.notifications.receivers import MAIL, WEBHOOKS, url_proble
 
 TIMEOUT_S = 10.0
 BAD_NOTICE = frozenset({400, 413, 422})  # repeating it would only hold up the others
-CHAT_CHARACTERS, SUBJECT_CHARACTERS = 1500, 120  # Discord refuses more than 2000
+# Discord refuses more than 2000.
+CHAT_CHARACTERS = 1500
+SUBJECT_CHARACTERS = 120
 # Users choose the names of jobs, and chat services read these characters as mentions and links.
 HARMLESS = str.maketrans({"<": "‹", ">": "›", "[": "(", "]": ")", "@": "@\u200b"})
 NO_APPRISE = "mail and chat need the package apprise; run `pip install 'keepstep[notices]'` on every server, and restart them"
@@ -36,7 +38,8 @@ class DeliveryError(Exception):
 
 def check_url(url: str) -> None:
     """Raises NotSent if a target must not have this URL, or if no notice could ever reach it."""
-    if (problem := url_problem(url)) is not None:
+    problem = url_problem(url)
+    if problem is not None:
         raise DeliveryError(problem)
     if url_scheme(url) not in WEBHOOKS:
         _apprise(url)
@@ -71,7 +74,8 @@ def _keep_urls_out_of_logs() -> None:
 
 def _post(notice: Notification, url: str, secret: str | None) -> None:
     at = datetime.fromtimestamp(notice.at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    text = html.escape(notice.text, quote=False)  # the webhooks of chat services read <...> as a mention or a link
+    # The webhooks of chat services read <...> as a mention or a link.
+    text = html.escape(notice.text, quote=False)
     about = {"node": notice.node, "job_id": notice.job_id, "project": notice.project, "others": notice.others}
     body = json.dumps({"id": notice.id, "at": at, "event": notice.event, "text": text, **about})
     now = datetime.now(UTC)
@@ -94,7 +98,8 @@ def _apprise(url: str) -> Any:
         app_id="KeepStep", app_desc="KeepStep", async_mode=False, image_url_mask="", image_url_logo="", http_redirects=False
     )
     try:
-        service = apprise.Apprise.instantiate(url, asset=asset)  # `add` would split the text into several URLs, which we have not checked
+        # `add` would split the text into several URLs, which we have not checked.
+        service = apprise.Apprise.instantiate(url, asset=asset)
     except Exception:
         service = None
     if service is None:
@@ -109,9 +114,11 @@ def _apprise(url: str) -> Any:
 def _notify(notice: Notification, url: str) -> None:
     text = " ".join(notice.text.split())
     if url_scheme(url) in MAIL:
-        title, body = f"KeepStep: {text.partition('. See `')[0][:SUBJECT_CHARACTERS]}", text
+        title = f"KeepStep: {text.partition('. See `')[0][:SUBJECT_CHARACTERS]}"
+        body = text
     else:
-        title, body = "", text.translate(HARMLESS)[:CHAT_CHARACTERS]
+        title = ""
+        body = text.translate(HARMLESS)[:CHAT_CHARACTERS]
     with _apprise(url).notify(body, title, body_format="text", log_level=logging.DEBUG) as result:
         if not result:
             raise DeliveryError(_reason("\n".join(entry.message for entry in result.logs())))
@@ -119,9 +126,11 @@ def _notify(notice: Notification, url: str) -> None:
 
 def _reason(log: str) -> str:
     """Describe a failure, which Apprise explains only in its log."""
-    if status := re.search(r"error=(\d{3})\b", log):
+    status = re.search(r"error=(\d{3})\b", log)
+    if status:
         return f"the service answered with status {status[1]}"
-    if code := re.search(r"\(([45]\d\d), b['\"]", log):
+    code = re.search(r"\(([45]\d\d), b['\"]", log)
+    if code:
         return f"the mail server answered with code {code[1]}; check the login, the sender and the recipients"
     if re.search("SSL|STARTTLS", log):
         return "no encrypted connection was possible; check the service's certificate, and the port and mode in the URL"

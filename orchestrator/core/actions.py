@@ -75,9 +75,11 @@ class JobUpdate:
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
     actions: tuple[ReconcilerAction, ...] = ()
     changed: bool = True
-    periods: tuple[LedgerPeriod, ...] = ()  # of the attempt; upserted by number, or deleted if they have no length
+    # Of the attempt; upserted by number, or deleted if they have no length.
+    periods: tuple[LedgerPeriod, ...] = ()
     run_ended: RunEnded | None = None  # corrects the periods of an earlier attempt
-    lost_steps: int = 0  # the job has failed without saving its last steps, so the ledger books their time as lost
+    # The job has failed without saving its last steps, so the ledger books their time as lost.
+    lost_steps: int = 0
     same_ranks: bool = False  # the attempt's row has these ranks already, which can take megabytes
 
     @property
@@ -91,5 +93,6 @@ class ReconcilePlan:
     steps: tuple[JobUpdate, ...]
     look_again_at: float | None  # Unix seconds; None: only when something changes
     sweep: tuple[RemoveGroup, ...] = ()  # stray groups to remove
-    broken: dict[str, str] = field(default_factory=dict)  # job id -> log message about a decision or booking that failed
+    # Job id -> log message about a decision or booking that failed.
+    broken: dict[str, str] = field(default_factory=dict)
     demand: ClusterDemand = ()

@@ -41,7 +41,8 @@ def plan_jobs(
     steps, broken = _decide_each(awake, world, orphaned, resting, now, roots)
     waiting = [step.job for step in steps.values() if not step.changed and is_waiting_for_nodes(step.job)]
     decided = decide_queue(_apply_updates(world, awake, steps, broken), waiting, now, resting)
-    if woken := [resting.jobs[job_id] for job_id in decided.answers if job_id in resting.jobs]:
+    woken = [resting.jobs[job_id] for job_id in decided.answers if job_id in resting.jobs]
+    if woken:
         awake = tuple(sorted((*awake, *woken), key=attrgetter("created_at", "id")))
         steps |= {job.id: JobUpdate(job, world.attempts.get(job.id), changed=False) for job in woken}
     broken |= _add_copies(steps, world, decided, now)
@@ -97,7 +98,8 @@ def _add_copies(steps: dict[str, JobUpdate], world: ClusterView, decided: QueueD
 
 def _add_bookings(jobs: Iterable[Job], steps: dict[str, JobUpdate], world: ClusterView, now: float, at_once: bool) -> dict[str, str]:
     """Add the bookings to ``steps``, and return errors by job id. A step whose booking fails stays valid."""
-    nodes, errors = {node.id: node for node in world.nodes or ()}, {}
+    nodes = {node.id: node for node in world.nodes or ()}
+    errors = {}
     for job in jobs:
         try:
             view = world.groups.get((job.id, job.attempt))
@@ -110,7 +112,8 @@ def _add_bookings(jobs: Iterable[Job], steps: dict[str, JobUpdate], world: Clust
 
 
 def _decide(job: Job, world: ClusterView, now: float, roots: StorageLayout, must_leave: bool) -> JobUpdate:
-    key, attempt = (job.id, job.attempt), world.attempts.get(job.id)
+    key = (job.id, job.attempt)
+    attempt = world.attempts.get(job.id)
     if job.chain.awaits and job.state is JobState.PENDING and job.desired is DesiredJobState.RUN:
         return chains.decide_chained_job(job, world.parents, now)
     held = find_hold(job, world.sets, world.rules.projects, now)
@@ -120,8 +123,10 @@ def _decide(job: Job, world: ClusterView, now: float, roots: StorageLayout, must
         and (attempt is None or attempt.state is AttemptState.ENDED)
         and inactive_jobs.run_deadline(job) is None
     ):
-        return JobUpdate(job, attempt, changed=False)  # the rules would change nothing, and a queue may be long
-    view, problem = world.groups.get(key), world.removal_problems.get(key)
+        # The rules would change nothing, and a queue may be long.
+        return JobUpdate(job, attempt, changed=False)
+    view = world.groups.get(key)
+    problem = world.removal_problems.get(key)
     return transitions.decide_job(job, attempt, view, key in world.removed, now, roots, problem, held, must_leave, world.without_storage)
 
 
@@ -145,7 +150,8 @@ def _share_nodes(
     """Return the steps that the scheduler changes: of waiting jobs, and of those that get or give up nodes."""
     changed = grant_nodes(steps, world, decided, now, roots)
     for job_id, answer in decided.answers.items():
-        job, attempt = steps[job_id].job, world.attempts.get(job_id)
+        job = steps[job_id].job
+        attempt = world.attempts.get(job_id)
         if isinstance(answer, JobPlacement):
             changed[job_id] = inactive_jobs.place_job(job, attempt, answer, now, roots)
         else:

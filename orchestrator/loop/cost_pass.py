@@ -23,8 +23,12 @@ from orchestrator.services.event_log import log_events
 from orchestrator.services.jobs.results.costs import CostService, select_limited
 
 PAUSE_S = 2.0  # besides one step, from the pass before the limit until the ranks have paused
-FAST_S, REUSE = 0.005, 50  # a slower sum is carried forward for this many times its duration
-RUNNING_S, IDLE_S = 30.0, 600.0  # how long a sum is reused at most while the limit is far away, and while nothing runs
+# A slower sum is carried forward for this many times its duration.
+FAST_S = 0.005
+REUSE = 50
+# How long a sum is reused at most while the limit is far away, and while nothing runs.
+RUNNING_S = 30.0
+IDLE_S = 600.0
 _EVENTS: dict[str, str] = {EventReason.COST_UNKNOWN: NoticeEvent.COST_WARNING}
 
 
@@ -37,22 +41,27 @@ class _CachedSpending(NamedTuple):
 
 class CostPass:
     def __init__(self, store: SqlCostLimits, costs: CostService) -> None:
-        self._store, self._costs = store, costs
+        self._store = store
+        self._costs = costs
         self._sums: dict[tuple[str, CostLimit], _CachedSpending] = {}
 
     def run(self, world: ClusterView, fence: int, now: float) -> ClusterView:
         """Return the world with the limits as they stand now. Raises Unavailable, LeaseLost."""
-        projects, known, self._sums = world.rules.projects, self._sums, {}
+        projects = world.rules.projects
+        known = self._sums
+        self._sums = {}
         if not any(owner.cost_limit for owners in (world.jobs, world.sets.values(), projects.values()) for owner in owners):
             return world
         live: defaultdict[str, list[Attempt]] = defaultdict(list)  # by job, set and project
         for job in world.jobs:
-            if (attempt := world.attempts.get(job.id)) is not None and attempt.state in HOLDING:
+            attempt = world.attempts.get(job.id)
+            if attempt is not None and attempt.state in HOLDING:
                 for key in (job.id, job.member_of, f"project {job.project}"):
                     live[key].append(attempt)
 
         def checked(key: str, owner: OwnerT) -> OwnerT:
-            if (limit := owner.cost_limit) is None or (isinstance(owner, Job) and owner.started_at is None and not live[key]):
+            limit = owner.cost_limit
+            if limit is None or (isinstance(owner, Job) and owner.started_at is None and not live[key]):
                 return owner
             limit = limit.in_month(now) if isinstance(owner, Project) else limit
             if limit.reached:
@@ -71,13 +80,15 @@ class CostPass:
         self, key: str, selection: LedgerQuery, limit: CostLimit, live: Sequence[Attempt], old: _CachedSpending | None, now: float
     ) -> CurrentSpending:
         rates = [(attempt, self._costs.rate(attempt.meter.open[-1].shares, now)) for attempt in live if attempt.meter]
-        hourly, attempts = sum(rate.hourly or 0.0 for _, rate in rates), frozenset((one.job_id, one.number) for one in live)
+        hourly = sum(rate.hourly or 0.0 for _, rate in rates)
+        attempts = frozenset((one.job_id, one.number) for one in live)
         if old is not None and old.at <= now < old.valid_until and old.attempts == attempts:
             found = old._replace(spent=old.spent + hourly * (now - old.at) / HOUR, at=now)
         else:
             began = time.perf_counter()
             spent = (self._costs.sum(selection).cost() or 0.0) + sum((r.hourly or 0.0) * unposted_s(a, now) / HOUR for a, r in rates)
-            took_s, is_far = time.perf_counter() - began, spent + hourly * 2 * RUNNING_S / HOUR < limit.amount
+            took_s = time.perf_counter() - began
+            is_far = spent + hourly * 2 * RUNNING_S / HOUR < limit.amount
             reuse_s = IDLE_S if not live else RUNNING_S if is_far else REUSE * took_s * (took_s > FAST_S)
             found = _CachedSpending(spent, now, now + reuse_s, attempts)
         self._sums[key, limit] = found
@@ -85,7 +96,8 @@ class CostPass:
         return CurrentSpending(found.spent, hourly, stopping, frozenset().union(*(rate.missing for _, rate in rates)))
 
     def _saved(self, owner: OwnerT, limit: CostLimit, spending: CurrentSpending, fence: int, now: float) -> OwnerT:
-        if (new := evaluate_limit(limit, spending)) == limit:
+        new = evaluate_limit(limit, spending)
+        if new == limit:
             return owner
         said = [(str(reason), text) for reason, text in list_cost_alerts(owner, limit, new, spending, self._costs.currency)]
         job_id, project = (owner.id, owner.project) if isinstance(owner, Job) else (None, owner.name)
@@ -93,7 +105,8 @@ class CostPass:
             JobEvent(job_id, now, reason, text) for reason, text in said if job_id and reason != Reason.COST_LIMIT_REACHED
         ]  # its state will say so
         notices = [Notification(now, _EVENTS.get(reason, reason), f"{text}.", job_id=job_id, project=project) for reason, text in said]
-        if (saved := self._store.save(owner, new, events, notices, fence)) is None:
+        saved = self._store.save(owner, new, events, notices, fence)
+        if saved is None:
             return owner  # someone has just changed the limit
         log_events(*events)
         return saved

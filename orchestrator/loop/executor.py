@@ -40,8 +40,13 @@ class ActionExecutor:
         settle: Callable[[str], None],
         with_user: UserAssigner,
     ) -> None:
-        self._groups, self._require, self._submit, self._wake, self._secrets = groups, require, submit, wake, secrets
-        self._settle, self._with_user = settle, with_user
+        self._groups = groups
+        self._require = require
+        self._submit = submit
+        self._wake = wake
+        self._secrets = secrets
+        self._settle = settle
+        self._with_user = with_user
         self._running: dict[AttemptKey, tuple[ReconcilerAction, Future[bool]]] = {}
         self.errors = 0
 
@@ -75,7 +80,8 @@ class ActionExecutor:
         error = future.exception()
         if error is None:
             return None if future.result() else "Ray still lists its actors or its placement group"
-        name, (job_id, attempt) = type(action).__name__, _key(action)
+        name = type(action).__name__
+        (job_id, attempt) = _key(action)
         about = {"job": job_id, "attempt": attempt}
         if isinstance(error, Unavailable | LeaseLost | Locked):
             _log.warning("%s: %s; KeepStep tries again", name, error, extra=about)

@@ -43,8 +43,12 @@ from workers.system.background import BoundedExecutor, background_loop, start_th
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
-BUSY_S, IDLE_S = 0.5, 1.0  # between passes
-READ_S, SLOW_S = 0.05, 30.0  # how long a pass waits for a new read, and when the set says that it waits for storage
+# Between passes.
+BUSY_S = 0.5
+IDLE_S = 1.0
+# How long a pass waits for a new read, and when the set says that it waits for storage.
+READ_S = 0.05
+SLOW_S = 30.0
 READERS = 8  # per set
 ReadKey = tuple[str, str]  # the job's id, and what is read
 ExperimentUpdate = tuple[Job, ExperimentDecision]
@@ -54,11 +58,15 @@ class _BackgroundReads:
     """The reads of one set. A result stays as long as each pass asks for it. ``problem``: why one is missing."""
 
     def __init__(self) -> None:
-        self._calls, self._reads, self._asked = BoundedExecutor(READERS), dict[ReadKey, tuple[float, futures.Future[Any]]](), set[ReadKey]()
+        self._calls = BoundedExecutor(READERS)
+        self._reads = dict[ReadKey, tuple[float, futures.Future[Any]]]()
+        self._asked = set[ReadKey]()
         self.problem = ""
 
     def begin_pass(self) -> None:
-        self._reads, self._asked, self.problem = {key: self._reads[key] for key in self._asked & self._reads.keys()}, set(), ""
+        self._reads = {key: self._reads[key] for key in self._asked & self._reads.keys()}
+        self._asked = set()
+        self.problem = ""
 
     def get(self, key: ReadKey, read: Callable[[], T], *, once: bool = False) -> T | None:
         """Return the result, or None until it is there. ``once``: read again next time."""
@@ -98,13 +106,16 @@ class _ConclusionRunner:
 
         used, call = self._calls.get(job.id, (None, None))
         if call is None or (call.done() and used != inputs):
-            used, call = inputs, start_thread(run)
+            used = inputs
+            call = start_thread(run)
             self._calls[job.id] = used, call
             futures.wait([call], READ_S)
         if used != inputs or not call.done():
             return None
-        if error := call.exception():
-            raise RuntimeError("the conclusion failed") from error  # raising it again in each pass would grow its traceback
+        error = call.exception()
+        if error:
+            # Raising it again in each pass would grow its traceback.
+            raise RuntimeError("the conclusion failed") from error
         return call.result()
 
 
@@ -122,12 +133,18 @@ class ExperimentLoop:
         fence: Callable[[], int | None],
         wake: threading.Event,
     ) -> None:
-        self._store, self._service, self._measure, self._costs = store, service, measurements, costs
+        self._store = store
+        self._service = service
+        self._measure = measurements
+        self._costs = costs
         self._drills = drills
-        self._clock, self._fence, self._wake = clock, fence, wake
+        self._clock = clock
+        self._fence = fence
+        self._wake = wake
         self._reads: dict[str, _BackgroundReads] = {}
         self._conclusions = _ConclusionRunner()
-        self._stopping, self._due = threading.Event(), threading.Event()
+        self._stopping = threading.Event()
+        self._due = threading.Event()
         self.errors = 0
 
     def running(self, wait_s: float) -> AbstractContextManager[None]:
@@ -147,7 +164,8 @@ class ExperimentLoop:
         sets = [] if fence is None else self._store.sets.open()
         self._reads = {job.id: self._reads.get(job.id) or _BackgroundReads() for job in sets}
         self._conclusions.keep_only({job.id for job in sets})
-        parents, projects = self._store.sets.parents(sets), self._store.projects.all() if sets else {}
+        parents = self._store.sets.parents(sets)
+        projects = self._store.projects.all() if sets else {}
         for job in sets:
             try:
                 self._advance(job, parents, projects, fence or 0)
@@ -162,20 +180,23 @@ class ExperimentLoop:
 
     def _run(self) -> None:
         while not self._stopping.is_set():
-            began, busy = time.thread_time(), False
+            began = time.thread_time()
+            busy = False
             try:
                 busy = self.once()
             except (Unavailable, LeaseLost) as error:
                 _log.warning("a pass over the sweeps and studies failed; retrying in %g s: %s", IDLE_S, error)
             except Exception:
                 _log.exception("a pass over the sweeps and studies failed; retrying in %g s", IDLE_S)
-            rest_s = 4 * (time.thread_time() - began)  # the reconciler and the API share the interpreter
+            # The reconciler and the API share the interpreter.
+            rest_s = 4 * (time.thread_time() - began)
             self._stopping.wait(rest_s)
             self._due.wait(max(0.0, (BUSY_S if busy else IDLE_S) - rest_s))
             self._due.clear()
 
     def _advance(self, job: Job, parents: Mapping[str, AwaitedJob], projects: Mapping[str, Project], fence: int) -> None:
-        experiment, now = self._observe(job), self._clock.now()
+        experiment = self._observe(job)
+        now = self._clock.now()
         held = find_hold(job, {}, projects, now)
         decide_set = partial(decide_experiment, job, experiment, parents, held, now)
         inputs = (job.version, held, experiment.counts, set(experiment.trials), experiment.problem)
@@ -184,7 +205,8 @@ class ExperimentLoop:
         if decision is None:
             return
         decided, moves = decision
-        if decided.state is JobState.SUCCEEDED and decided.results_id != job.id:  # they are about the result that people will use
+        # They are about the result that people will use.
+        if decided.state is JobState.SUCCEEDED and decided.results_id != job.id:
             moves.events[:0] = [
                 _inherit_warning(job, event, now) for event in self._store.warnings([decided.results_id])[decided.results_id]
             ]
@@ -196,10 +218,13 @@ class ExperimentLoop:
         self._act(moves)
 
     def _observe(self, job: Job) -> ExperimentView:
-        sets, state, reads = self._store.sets, job.set_state, self._reads[job.id]
+        sets = self._store.sets
+        state = job.set_state
+        reads = self._reads[job.id]
         assert state is not None
         reads.begin_pass()
-        experiment = ExperimentView(sets.counts(job.id))  # first, so that it never shows an end that the members do not
+        # First, so that it never shows an end that the members do not.
+        experiment = ExperimentView(sets.counts(job.id))
         if state.ending is not None or job.desired is DesiredJobState.CANCEL or job.chain.awaits:
             return experiment
         experiment = replace(experiment, active=sets.members(job.id, MemberStatus.ACTIVE))
@@ -207,10 +232,13 @@ class ExperimentLoop:
         return replace(experiment, problem=reads.problem)
 
     def _of_sweep(self, job: Job, experiment: ExperimentView, reads: _BackgroundReads) -> ExperimentView:
-        sweep, state, sets = job.spec.sweep, job.set_state, self._store.sets
+        sweep = job.spec.sweep
+        state = job.set_state
+        sets = self._store.sets
         assert sweep is not None
         assert state is not None
-        due, scores = sets.members(job.id, MemberStatus.DUE, sweep.max_parallel), dict[int, MemberScore]()
+        due = sets.members(job.id, MemberStatus.DUE, sweep.max_parallel)
+        scores = dict[int, MemberScore]()
         for member, own in filter(has_result, experiment.active):
             if sweep.metric and own is not None:
                 score = reads.get((own.id, str(own.stop_at)), partial(self._measure.score, own, sweep.metric.name))
@@ -219,7 +247,8 @@ class ExperimentLoop:
         return replace(experiment, due=due, scores=scores, everyone=sets.everyone(job.id) if is_idle else ())
 
     def _of_study(self, job: Job, experiment: ExperimentView, reads: _BackgroundReads) -> ExperimentView:
-        study, trials = job.spec.study, dict[str, TrialResult]()
+        study = job.spec.study
+        trials = dict[str, TrialResult]()
         assert study is not None
         for member, own in self._store.sets.members(job.id):
             if own is not None and own.state.final:
@@ -237,7 +266,8 @@ class ExperimentLoop:
         )
 
     def _member(self, job: Job, start: MemberStart, now: float) -> tuple[Job, JobEvent]:
-        old, origin = start.follows, job.origin if start.spec.start_from or job.spec.sweep else None
+        old = start.follows
+        origin = job.origin if start.spec.start_from or job.spec.sweep else None
         if old is not None:
             origin = find_newest_valid(old, self._store.checkpoints(old.id, 200, None)[0]) or old.origin
         chosen = tuple(name for name in job.chosen if name != "name") if job.spec.sweep else ()

@@ -16,7 +16,8 @@ from orchestrator.ports import LeaseStore
 from workers.system.clock import seconds_since_boot
 
 _log = logging.getLogger(__name__)
-STUCK_S = 60.0  # a server with a longer reconciler pass stops renewing, so that a working server can take over
+# A server with a longer reconciler pass stops renewing, so that a working server can take over.
+STUCK_S = 60.0
 
 
 class LeaderElector:
@@ -32,8 +33,12 @@ class LeaderElector:
     ) -> None:
         """``holder``: this server's name for people. ``wake`` is set when the server may act (again). ``sole``: no other server can use the
         database (SQLite under its lock), so the lease is free and needs no renewal."""
-        self._leases, self._holder, self._cluster, self._wake = leases, holder, cluster, wake
-        self._sole, self._monotonic = sole, monotonic
+        self._leases = leases
+        self._holder = holder
+        self._cluster = cluster
+        self._wake = wake
+        self._sole = sole
+        self._monotonic = monotonic
         self._mine: LeaderLease | None = None
         self._renewed_at = 0.0
         self._watched: LeaseObservation | None = None
@@ -63,19 +68,22 @@ class LeaderElector:
 
     def pass_ends(self, at: float | None) -> None:
         """``at``: when the last complete pass ended (Unix seconds); None: there was none."""
-        self._pass_began, self._passed_at = None, at
+        self._pass_began = None
+        self._passed_at = at
 
     def drop(self, fence: int) -> None:
         """Stop leading, because a fence was refused: another server took over."""
         mine = self._mine
         if mine is not None and mine.fence == fence:
-            self._mine, self._watched = None, None
+            self._mine = None
+            self._watched = None
             self.lost += 1
             _log.warning("another server took over, so lease %d of this server has ended", fence)
 
     def beat(self) -> None:
         """Renew the lease, or take it if it is free. Raises Unavailable."""
-        mine, began = self._mine, self._monotonic()
+        mine = self._mine
+        began = self._monotonic()
         if mine is None:
             self._take(began)
         elif not self._sole and not self._stuck(began):
@@ -84,7 +92,8 @@ class LeaderElector:
                 self.drop(mine.fence)
             else:
                 held = self.fence is not None
-                self._mine, self._renewed_at = renewed, began
+                self._mine = renewed
+                self._renewed_at = began
                 if not held:  # the database was unavailable
                     self._wake.set()
 
@@ -95,7 +104,9 @@ class LeaderElector:
         taken = self._leases.take(self._watched.lease, self._holder, self._cluster)
         if taken is not None:
             self._passed_at = None
-            self._mine, self._renewed_at, self._watched = taken, now, None
+            self._mine = taken
+            self._renewed_at = now
+            self._watched = None
             _log.info("this server is now the leader, with lease %d", taken.fence)
             self._wake.set()
 
@@ -113,7 +124,8 @@ class LeaderElector:
         self._stopping.set()
         if self._thread is not None:
             self._thread.join(HOLD_S)
-        mine, self._mine = self._mine, None
+        mine = self._mine
+        self._mine = None
         if mine is not None:
             try:
                 self._leases.release(mine.fence)

@@ -30,13 +30,18 @@ from orchestrator.services.event_log import log_node_events
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
 from workers.system.background import start_thread
 
-LOOK_S, SAVE_S = 1.0, 60.0
+LOOK_S = 1.0
+SAVE_S = 60.0
 
 
 _log = logging.getLogger(__name__)
 REPORTS_S = 0.5  # passes that follow each other faster reuse the monitors' reports
-AMENDED_S = 120.0  # an incident is read again for this long, because its blame may move to a node that turns out to be lost
-MAX_CALLS, MAX_LOAD_CHECKS = 8, 4  # at a time; long checks must leave room for those that jobs wait for
+# An incident is read again for this long, because its blame may move to a node that turns out to be
+# lost.
+AMENDED_S = 120.0
+# At a time; long checks must leave room for those that jobs wait for.
+MAX_CALLS = 8
+MAX_LOAD_CHECKS = 4
 PARTNERS = 8  # offered to a network check
 MonitorRequest = PendingCheck | PendingClear
 
@@ -54,7 +59,11 @@ class NodePass:
         proofs: StorageProofs | None = None,
     ) -> None:
         self._proofs = proofs
-        self._store, self._monitors, self._clock, self._wake, self._submit = store, monitors, clock, wake, submit
+        self._store = store
+        self._monitors = monitors
+        self._clock = clock
+        self._wake = wake
+        self._submit = submit
         self._calls: dict[str, tuple[MonitorRequest, Future[Any]]] = {}  # by node
         self._reports: dict[str, HealthReport] = {}
         self._reports_at = 0.0
@@ -71,14 +80,16 @@ class NodePass:
         """Apply the node rules, and return ``world`` with their result. Raises Conflict, LeaseLost, Unavailable."""
         if world.nodes is None:
             return world
-        records, now = self._store.records(), self._clock.now()
+        records = self._store.records()
+        now = self._clock.now()
         busy = {place.node_id for a in world.attempts.values() if a.state is not AttemptState.ENDED for place in a.nodes}
         renamed = {name: former[0] for name, former in find_former_records(records, world.nodes).items()}
         self._read_reports(records | renamed, now)
         checked, cleared = self._results(records)
         self._reports |= cleared
         incidents = self._store.blaming(self._incidents_seen, now - DAY)
-        alarms, bundles = self._store.alarms(), {job.id: job.spec.bundle for job in world.jobs}
+        alarms = self._store.alarms()
+        bundles = {job.id: job.spec.bundle for job in world.jobs}
         submitters = self._store.submitters({incident.job_id for _, incident in incidents}) if incidents else {}
         seen = NodePlanInput(
             records, world.nodes, alarms, busy, self._reports, incidents, checked, cleared, bundles, submitters, world.jobs
@@ -100,7 +111,8 @@ class NodePass:
     def _read_reports(self, records: Mapping[str, NodeRecord], now: float) -> None:
         if self._monitors is None or abs(now - self._reports_at) < REPORTS_S:
             return
-        self._reports, self._reports_at = {}, now
+        self._reports = {}
+        self._reports_at = now
         try:
             self._reports = self._monitors.reports({name: r.monitor_memory for name, r in records.items() if r.monitor_memory})
         except Unavailable as error:
@@ -113,7 +125,8 @@ class NodePass:
 
     def _results(self, records: Mapping[str, NodeRecord]) -> tuple[dict[str, tuple[CheckResult, ...]], dict[str, HealthReport]]:
         """Return the results of pending checks and clears. Each is kept until a saved record no longer waits for it."""
-        checked, cleared = {}, {}
+        checked = {}
+        cleared = {}
         for name, (request, future) in list(self._calls.items()):
             if not future.done():
                 continue
@@ -146,7 +159,8 @@ class NodePass:
                 continue
             idle = [r.name for r in records.values() if r.takes_jobs and r.name != name and not r.is_held(busy)]
             future = self._submit(partial(self._call, name, request, idle[:PARTNERS]))
-            self._calls[name], running[name] = (request, future), request
+            self._calls[name] = (request, future)
+            running[name] = request
             future.add_done_callback(self._ended)
 
     def _ended(self, future: Future[Any]) -> None:
@@ -184,11 +198,17 @@ class CapacityMeter:
     def look(self, world: ClusterView, fence: int, now: float) -> None:
         """Raises LeaseLost, Unavailable."""
         if fence != self._fence:  # another server may have recorded the time since the last look
-            self._fence, self._gpus, self._saved_at = fence, {}, now
+            self._fence = fence
+            self._gpus = {}
+            self._saved_at = now
         elif abs(now - self._looked_at) < LOOK_S:
             return
         self._unsaved = add_capacity_time(self._unsaved, self._gpus, self._looked_at, now)
-        self._gpus, self._looked_at = count_gpus(world.nodes or (), world.attempts.values()), now
+        self._gpus = count_gpus(world.nodes or (), world.attempts.values())
+        self._looked_at = now
         if self._unsaved and abs(now - self._saved_at) >= SAVE_S:
-            hours, self._unsaved, self._saved_at = self._unsaved, {}, now  # no second try: a write that failed may have been committed
+            # No second try: a write that failed may have been committed.
+            hours = self._unsaved
+            self._unsaved = {}
+            self._saved_at = now
             self._store.add_capacity(hours, fence)

@@ -49,7 +49,8 @@ NODES_S = 2.0  # no groups, but the health of nodes is watched
 IDLE_S = 5.0  # no groups
 FOLLOW_S = 5.0  # another server leads; getting the lease ends the pause
 RETRY_S = 1.0  # the pass failed
-THREADS = 16  # for actions; half of the parallel calls to Ray, so that observing always has free slots
+# For actions; half of the parallel calls to Ray, so that observing always has free slots.
+THREADS = 16
 
 
 @dataclass(frozen=True)
@@ -92,7 +93,11 @@ class Reconciler:
         member_ended: Callable[[], None] = lambda: None,
     ) -> None:
         """``settle``, ``submit``, ``with_user``: see Executor. ``ranks_may_outlive_ray``: see Observer. ``node_pass``: None: no rules."""
-        self._store, self._clock, self._roots, self._wake, self._lease = store, clock, roots, wake, lease
+        self._store = store
+        self._clock = clock
+        self._roots = roots
+        self._wake = wake
+        self._lease = lease
         self._pool = ThreadPoolExecutor(THREADS, "keepstep-do")
         self._observer = ClusterObserver(
             store,
@@ -114,9 +119,13 @@ class Reconciler:
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._errors = 0
-        self._failed: set[str] = set()  # jobs for which the last pass could not make or save a decision
-        self._passes, self._seconds, self._refused = 0, 0.0, 0
-        self.last_pass_at: float | None = None  # Unix seconds at which the last complete pass had saved its decisions
+        # Jobs for which the last pass could not make or save a decision.
+        self._failed: set[str] = set()
+        self._passes = 0
+        self._seconds = 0.0
+        self._refused = 0
+        # Unix seconds at which the last complete pass had saved its decisions.
+        self.last_pass_at: float | None = None
 
     @property
     def errors(self) -> int:
@@ -226,7 +235,8 @@ class Reconciler:
 
     def _save(self, decided: ReconcilePlan, fence: int) -> tuple[list[JobUpdate], int]:
         """Save the decisions. Return those whose actions may start, and the number of conflicts."""
-        done, conflicts = [], 0
+        done = []
+        conflicts = 0
         for step in decided.steps:
             try:
                 if step.changed and not step.explanation_only:
@@ -261,7 +271,8 @@ class Reconciler:
                 self._errors += 1
                 _log.exception("a reconciler pass failed; retrying in %g s", RETRY_S)
                 pause = RETRY_S
-            # Pause at least as long as the pass computed, even if woken: API requests share the interpreter.
+            # Pause at least as long as the pass computed, even if woken: API requests share the
+            # interpreter.
             if self._stopping.wait(min(time.thread_time() - computed, SETTLED_S)):
                 return
             self._wake.wait(pause)
@@ -288,7 +299,8 @@ class DemandReporter:
     """Passes the demand of waiting jobs on to the autoscaler, without blocking the loop."""
 
     def __init__(self, nodes: NodeBackend, submit: TaskSubmitter) -> None:
-        self._nodes, self._submit = nodes, submit
+        self._nodes = nodes
+        self._submit = submit
         self._known: ClusterDemand | None = None  # None: an earlier server may have left a request
         self._asked_at = 0.0
         self._call: Future[bool] | None = None

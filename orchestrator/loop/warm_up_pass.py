@@ -50,8 +50,12 @@ class WarmUpPass:
         with_user: UserAssigner,
         submit: Callable[[Callable[[], Any]], Future[Any]] = start_thread,
     ) -> None:
-        self._warm_ups, self._frameworks, self._roots = warm_ups, frameworks, roots
-        self._secrets, self._with_user, self._submit = secrets, with_user, submit
+        self._warm_ups = warm_ups
+        self._frameworks = frameworks
+        self._roots = roots
+        self._secrets = secrets
+        self._with_user = with_user
+        self._submit = submit
         self._known: dict[WarmUpSite, WarmUpState] = {}
         self._calls: dict[WarmUpSite, Future[bool]] = {}
         self._launchers: dict[str, int] = {}  # by node id: how many were ready at the last look
@@ -83,7 +87,8 @@ class WarmUpPass:
         self.warm_nodes = {job_id: nodes_of[workload] for job_id, workload in workloads.items() if workload in nodes_of}
 
     def _notice_lost_launchers(self, free: Mapping[str, Node], reports: Mapping[str, HealthReport], now: float) -> None:
-        before, self._launchers = self._launchers, {}
+        before = self._launchers
+        self._launchers = {}
         for site, warm_up in self._known.items():
             if site.node_id in free and (report := reports.get(free[site.node_id].name)):
                 usage = dict(report.parts).get(site.node_id, report).usage
@@ -120,7 +125,8 @@ class WarmUpPass:
         if not requests or seen == self._judged:
             return
         self._judged = seen
-        names, by_id = {node.id: node.name for node in nodes}, {job.id: job for job in jobs}
+        names = {node.id: node.name for node in nodes}
+        by_id = {job.id: job for job in jobs}
         for site, job_id in choose_warm_ups(requests, nodes, self._known, now).items():
             attempt = replace(world.attempts[job_id], nodes=(NodePlace(0, site.node_id, names[site.node_id]),))
             self._calls[site] = self._submit(partial(self._warm_up, by_id[job_id], attempt))
@@ -128,7 +134,8 @@ class WarmUpPass:
             self._judged = None
 
     def _warm_up(self, job: Job, attempt: Attempt) -> bool:
-        names, node = job.spec.secrets, attempt.nodes[0].label
+        names = job.spec.secrets
+        node = attempt.nodes[0].label
         try:
             # Only a build needs the values.
             secrets = self._secrets.of(job.id, names) if job.spec.runtime else Secrets(dict.fromkeys(names, ""))

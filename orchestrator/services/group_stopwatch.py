@@ -15,7 +15,8 @@ from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView
 from orchestrator.core.model.states import AttemptState
 
 AttemptKey = tuple[str, int]
-LONGEST_S = 10.0  # the most that counts between two observations; if more time passed, this server was suspended
+# The most that counts between two observations; if more time passed, this server was suspended.
+LONGEST_S = 10.0
 BREAK_S = 30.0  # a longer time between two observations is a break in watching
 
 
@@ -42,7 +43,9 @@ class GroupStopwatch:
         now = self._monotonic()
         before = self._seen if fence == self._fence else {}
         seen = {key: _advance_times(before.get(key), view, attempts[key[0]].state, now) for key, view in views.items()}
-        self._seen, self._fence = seen, fence  # at once, for several may look at a time
+        # At once, for several may look at a time.
+        self._seen = seen
+        self._fence = fence
         return {key: _with_times(view, seen[key]) for key, view in views.items()}
 
 
@@ -54,7 +57,8 @@ def _with_times(view: GroupView, seen: _GroupTimes) -> GroupView:
 
 
 def _advance_times(last: _GroupTimes | None, view: GroupView, state: AttemptState, now: float) -> _GroupTimes:
-    absent, unknown = view.presence is GroupPresence.ABSENT, view.presence is GroupPresence.UNKNOWN
+    absent = view.presence is GroupPresence.ABSENT
+    unknown = view.presence is GroupPresence.UNKNOWN
     if last is None:
         return _GroupTimes(now, state, absent_s=0.0 if absent else None, unknown=unknown)
     passed_s = min(now - last.at, LONGEST_S)

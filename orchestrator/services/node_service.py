@@ -42,11 +42,15 @@ class NodeService(ScopedService):
     """``wake`` starts the next reconciler pass. ``ref`` is a node's name, its Ray id, or at least 12 characters of that id."""
 
     def __init__(self, store: NodeStore, nodes: NodeBackend, clock: WallClock, wake: threading.Event) -> None:
-        self._store, self._nodes, self._clock, self._wake = store, nodes, clock, wake
+        self._store = store
+        self._nodes = nodes
+        self._clock = clock
+        self._wake = wake
 
     def nodes(self) -> list[NodeView]:
         """Return all nodes by name, each once for each worker. Raises Unavailable if Ray does not respond and no node is stored."""
-        listed, now = self._listed(), self._clock.now()
+        listed = self._listed()
+        now = self._clock.now()
         views = self.explain([record for record in self._records(listed) if _is_listed(record, now)], stale=listed is None)
         return [_of_worker(view, worker) for view in views for worker in view.record.workers]
 
@@ -73,7 +77,10 @@ class NodeService(ScopedService):
 
     def explain(self, records: Sequence[NodeRecord], stale: bool = True) -> list[NodeView]:
         """Add each node's jobs and advice."""
-        alarms, by_id, now, views = self._store.alarms(), self._store.jobs(), self._clock.now(), []
+        alarms = self._store.alarms()
+        by_id = self._store.jobs()
+        now = self._clock.now()
+        views = []
         for record in records:
             jobs = sorted({job for node_id in record.ids for job in by_id.get(node_id, ())})
             views.append(NodeView(record, jobs, explain_node(record, bool(jobs), alarms, now), stale))
@@ -117,7 +124,8 @@ class NodeService(ScopedService):
 
     def reset_breaker(self, reason: str) -> None:
         """Let KeepStep cordon nodes again. Does nothing unless the breaker has tripped."""
-        since, now = self._store.alarms().breaker_since, self._clock.now()
+        since = self._store.alarms().breaker_since
+        now = self._clock.now()
         if since is not None:
             event = NodeEventRecord(None, now, NodeReason.BREAKER_RESET, reason, self.principal.actor)
             self._save(NodePlan(alarms={"breaker_since": None, "breaker_reset_at": since}, events=[event]))
@@ -129,7 +137,8 @@ class NodeService(ScopedService):
         for _ in range(_TRIES):
             stored = self._store.records()
             view = self.explain([_find(self._records(listed), ref)])[0]
-            # Start from the stored record: only the reconciler saves observations, with their events.
+            # Start from the stored record: only the reconciler saves observations, with their
+            # events.
             change = NodeChange(stored.get(view.record.name, view.record), self._clock.now(), self.principal.actor)
             change.former = find_former_records(stored, listed or ()).get(view.record.name, ())
             self.principal.audit(target=view.record.name)
@@ -160,7 +169,8 @@ class NodeService(ScopedService):
         return _of_worker(view, meant[0]) if meant else view
 
     def _records(self, listed: Sequence[Node] | None) -> list[NodeRecord]:
-        records, now = self._store.records(), self._clock.now()
+        records = self._store.records()
+        now = self._clock.now()
         if listed is not None:
             records = {name: change.record for name, change in observe_nodes(records, listed, now).items()}
         return sorted(records.values(), key=lambda record: _natural_sort_key(record.name))
@@ -183,7 +193,8 @@ def _natural_sort_key(name: str) -> str:
 def _find(records: Sequence[NodeRecord], ref: str) -> NodeRecord:
     found = [record for record in records if ref == record.name or any(worker.id == ref for worker in record.workers)]
     found = found or [record for record in records if len(ref) >= 12 and any(node_id.startswith(ref) for node_id in record.ids)]
-    at_address = [record for record in records if record.is_worker and record.seen.address == ref]  # its name in release 0.2
+    # Its name in release 0.2.
+    at_address = [record for record in records if record.is_worker and record.seen.address == ref]
     if not found and len(at_address) == 1:
         return at_address[0]
     if not found:

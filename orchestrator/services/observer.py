@@ -41,9 +41,15 @@ class ClusterObserver:
         ranks_may_outlive_ray: bool = False,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._ranks_may_outlive_ray, self._stopwatch = ranks_may_outlive_ray, GroupStopwatch(monotonic)
-        self._store, self._groups, self._nodes, self._secrets, self._rules = store, groups, nodes, secrets, rules
-        self._clock, self._folder_of = clock, folder_of
+        self._ranks_may_outlive_ray = ranks_may_outlive_ray
+        self._stopwatch = GroupStopwatch(monotonic)
+        self._store = store
+        self._groups = groups
+        self._nodes = nodes
+        self._secrets = secrets
+        self._rules = rules
+        self._clock = clock
+        self._folder_of = folder_of
         self._last_reports = LastReports()
 
     def world(
@@ -58,7 +64,8 @@ class ClusterObserver:
         live = [(a.job_id, a.number) for a in attempts.values() if a.state is not AttemptState.ENDED]
         views = self._views(live, fence)
         silent = any(view.problem is not None for view in views.values())
-        nodes = None if silent else self._seen_nodes()  # Ray does not respond: mark jobs now instead of waiting for more calls
+        # Ray does not respond: mark jobs now instead of waiting for more calls.
+        nodes = None if silent else self._seen_nodes()
         views = {key: self._placed(view, attempts[key[0]], nodes) for key, view in views.items()}
         views |= self._find_last_reports(views, jobs, attempts)
         views = validate_views(views, jobs, attempts, self._folder_of, self._clock.now())
@@ -130,7 +137,8 @@ class ClusterObserver:
     def _is_stray(self, key: AttemptKey, jobs: dict[str, Job], attempts: dict[str, Attempt]) -> bool:
         job_id, number = key
         job = jobs.get(job_id)
-        if job is None or number > job.attempt:  # may be newer than ``jobs``; an attempt is saved before its group is made
+        # May be newer than ``jobs``; an attempt is saved before its group is made.
+        if job is None or number > job.attempt:
             try:
                 job = self._store.job(job_id)
             except ValueError as error:

@@ -22,8 +22,10 @@ def masking_warnings(values: Mapping[str, str]) -> list[str]:
 
 class JobSecrets:
     def __init__(self, store: JobStore, vault: FernetVault) -> None:
-        self._store, self._vault = store, vault
-        # (waiting job, revision): why its secrets cannot be decrypted. A server's keys never change.
+        self._store = store
+        self._vault = vault
+        # (waiting job, revision): why its secrets cannot be decrypted. A server's keys never
+        # change.
         self._problems: dict[tuple[str, int], str | None] = {}
 
     def seal(self, values: Mapping[str, str]) -> str | None:
@@ -35,11 +37,13 @@ class JobSecrets:
 
     def of(self, job_id: str, names: Iterable[str]) -> Secrets:
         """Return the job's secrets. Raises Locked if one of ``names`` is missing or cannot be decrypted."""
-        if not (wanted := set(names)):
+        wanted = set(names)
+        if not wanted:
             return Secrets()
         sealed = self._store.sealed(job_id)
         values = {} if sealed is None else self._vault.open(sealed)
-        if missing := sorted(wanted - values.keys()):
+        missing = sorted(wanted - values.keys())
+        if missing:
             raise Locked(f"the database does not have {', '.join(missing)}")
         return Secrets(values)
 

@@ -69,7 +69,8 @@ from workers.policy.model.checkpoint_actions import RequestCheckpoint, SeparateR
 from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
 from workers.system.background import BackgroundTasks, run_in_thread
 
-REPORTING = (StopRanks, LaunchRanks, AllowRestore, AdoptActiveNodes)  # short orders that change the status of all nodes at once
+# Short orders that change the status of all nodes at once.
+REPORTING = (StopRanks, LaunchRanks, AllowRestore, AdoptActiveNodes)
 
 _Handler = TypeVar("_Handler", bound=Callable[..., Awaitable[Any]])
 _HANDLERS: dict[type[AgentOrder[Any]], str] = {}

@@ -42,9 +42,12 @@ from workers.system.processes import SHM, make_folders, node_mark, remove_folder
 from workers.system.unix_users import user_folder
 
 FULL_PERCENT = 92.0  # Ray's memory monitor kills processes from 95 on
-MEMORY_FACTOR = 2.5  # times the job's memory, as the limit with a Unix user: two steps, and a margin
+# Times the job's memory, as the limit with a Unix user: two steps, and a margin.
+MEMORY_FACTOR = 2.5
 MEMORY_POLL_S = 1.0
-UNSORTED = 0  # in place of a lineup's hash, so that the coordinator sends ``AdoptActiveNodes`` before it counts on the copies
+# In place of a lineup's hash, so that the coordinator sends ``AdoptActiveNodes`` before it counts
+# on the copies.
+UNSORTED = 0
 
 
 class CopyHolder:
@@ -52,8 +55,10 @@ class CopyHolder:
 
     def __init__(self, spec: GroupSpec, place: NodePlace, address: str, owner: str) -> None:
         check_schema(spec)
-        self.spec, self.index = spec, place.index
-        self.incarnation, self.version = uuid.uuid4().hex, 1
+        self.spec = spec
+        self.index = place.index
+        self.incarnation = uuid.uuid4().hex
+        self.version = 1
         self.leader = LeaderTracker(place.node_id)
         self._mark = node_mark(spec.key, place.index, owner)
         resources = replace(spec.resources, memory_gb=MEMORY_FACTOR * spec.resources.memory_gb)
@@ -62,7 +67,8 @@ class CopyHolder:
         self._problem = isolation.problem
         self.shm = user_folder(SHM) / self._mark
         self.keeper = StateKeeper(self.shm, isolation.key)
-        self._change, self._order = asyncio.Event(), asyncio.Lock()
+        self._change = asyncio.Event()
+        self._order = asyncio.Lock()
         self._adoption: AdoptActiveNodes | None = None
         self._survey = SnapshotSurvey(self.shm, (), spec.world_size, -1)
         self._shares = self._make_share_writer()
@@ -81,7 +87,9 @@ class CopyHolder:
     async def follow(self, term: int) -> FollowResponse:
         previous_term = self.leader.term
         self.leader.accept(max(term, previous_term))
-        if (state := self.keeper.kept.state) and state.group.membership.needs_copy:  # another node may be fetching from our predecessor
+        state = self.keeper.kept.state
+        # Another node may be fetching from our predecessor.
+        if state and state.group.membership.needs_copy:
             async with self._order:
                 await self._seal()
         return FollowResponse(self.status(), previous_term, self.keeper.kept.state, self.keeper.kept.stamp)
@@ -167,7 +175,8 @@ class CopyHolder:
         return await self._shares.write(order)
 
     async def _watch_memory(self) -> None:
-        while (percent := fullest_percent(self.shm)) < FULL_PERCENT:  # noqa: ASYNC110 (a full tmpfs sends no event)
+        # (a full tmpfs sends no event).
+        while (percent := fullest_percent(self.shm)) < FULL_PERCENT:  # noqa: ASYNC110
             await asyncio.sleep(MEMORY_POLL_S)
         await asyncio.to_thread(self.store.give_way, f"its memory or its shared memory is {percent:.0f} % full")
 
@@ -184,7 +193,8 @@ class CopyHolder:
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
             async with asyncio.timeout(2 * WAIT_S):
                 (wanted,) = REQUEST.unpack(await reader.readexactly(REQUEST.size))
-                if wanted <= self._count_room(self.shm.parent):  # the job has hit a limit of its own
+                # The job has hit a limit of its own.
+                if wanted <= self._count_room(self.shm.parent):
                     return
                 if self.store.shortage is None:
                     await asyncio.to_thread(self.store.give_way, "a job needs its memory")

@@ -37,7 +37,8 @@ from workers.system.unix_users import (
 )
 
 STORAGE_PAUSES_S = (1.0, 4.0)  # between tries; as patient as an agent without a Unix user
-REFUSALS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)  # the last one: a container lacks the uid
+# The last one: a container lacks the uid.
+REFUSALS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)
 
 
 @dataclass(frozen=True)
@@ -95,17 +96,20 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
         raise UserSwitchError(f"{user.name} could intercept Ray's token, and so run programs as root; ask an admin to {TURN_ON_TLS}")
     roots_cache = cache.cache_root()
     with contextlib.suppress(OSError):  # most jobs need no cache
-        roots_cache.parent.mkdir(parents=True, exist_ok=True)  # or a job could come first, and own the folder above all caches
+        # Or a job could come first, and own the folder above all caches.
+        roots_cache.parent.mkdir(parents=True, exist_ok=True)
     home = None
     if user.uid is None:
         account = find_user(user.name)
     else:
         home = _beside_cache(f"-home.{user.uid}")
         account = make_account(user.name, user.uid, home)
-        _hold_folder(home, account)  # even a coordinator or a refused agent runs the programs that the logins there name
+        # Even a coordinator or a refused agent runs the programs that the logins there name.
+        _hold_folder(home, account)
     key = derive_key(read_token(), mark or spec.key)
     _hand_over_with_retries(user, spec, account)
-    cgroups, warning = None, None
+    cgroups = None
+    warning = None
     if mark:
         record_group(mark)
         _prepare_local_folders(account, home, spec)
@@ -125,7 +129,8 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
 
 def _switch_to_client_certificate() -> bool:
     """Change to a certificate that a job may see. Return False if Ray does not use KeepStep's certificates. Raises OSError."""
-    from workers.system import ray_tls  # workers without a Unix user save the time and memory of this import
+    # Workers without a Unix user save the time and memory of this import.
+    from workers.system import ray_tls
 
     if not ray_tls.uses_derived_authority():
         return False

@@ -19,9 +19,15 @@ from workers.system.ray_settings import find_raylet
 _log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 0.2  # how often we check for a leader
-LEADERLESS_S = 300.0  # without a leader until the agent gives up; on a busy machine the next coordinator takes minutes to start
-CUT_OFF_S = 10.0  # the same if Ray does not confirm that this node is alive: another placement may start
-RAY_TRIES, RAY_TIMEOUT_S, RAY_PAUSE_S = 3, 2.0, 1.0  # several tries, because Ray may be slow just then
+# Without a leader until the agent gives up; on a busy machine the next coordinator takes minutes to
+# start.
+LEADERLESS_S = 300.0
+# The same if Ray does not confirm that this node is alive: another placement may start.
+CUT_OFF_S = 10.0
+# Several tries, because Ray may be slow just then.
+RAY_TRIES = 3
+RAY_TIMEOUT_S = 2.0
+RAY_PAUSE_S = 1.0
 
 
 class StaleLeader(Exception):
@@ -34,7 +40,8 @@ class LeaderTracker:
     def __init__(self, node_id: str) -> None:
         self.term = 0
         self._node_id = node_id
-        self._last_contact, self._last_contact_awake = seconds_since_boot(), time.monotonic()
+        self._last_contact = seconds_since_boot()
+        self._last_contact_awake = time.monotonic()
         self._raylet = find_raylet()
         self._cut_off_s = silence_limit(CUT_OFF_S)
 
@@ -43,7 +50,8 @@ class LeaderTracker:
         if term < self.term:
             raise StaleLeader(f"the coordinator of term {term} was replaced by that of term {self.term}")
         self.term = term
-        self._last_contact, self._last_contact_awake = seconds_since_boot(), time.monotonic()
+        self._last_contact = seconds_since_boot()
+        self._last_contact_awake = time.monotonic()
 
     async def lost(self) -> None:
         """Return once there is no leader, or our raylet has ended."""
@@ -59,7 +67,8 @@ class LeaderTracker:
 
     async def _is_cut_off(self) -> bool:
         """Return whether the leader is silent and Ray reports this node as gone, or does not answer."""
-        from workers.agent.address import NodeGone, find_node_address  # imported late, because it imports Ray
+        # Imported late, because it imports Ray.
+        from workers.agent.address import NodeGone, find_node_address
 
         for _ in range(RAY_TRIES):
             if self._silent_s <= self._cut_off_s:
@@ -79,7 +88,8 @@ class LeaderTracker:
 
 
 def _has_ended(pid: int) -> bool:
-    if state := read_process_state(pid):
+    state = read_process_state(pid)
+    if state:
         return state == "Z"
     try:
         os.getpgid(pid)  # /proc may hide the processes of other users

@@ -27,7 +27,8 @@ class StorageProbe:
     """``problem``: why the newest try of ``test`` has failed. ``is_awaited``: the verdict on a rank depends on the running try."""
 
     def __init__(self, test: Callable[[], None], changed: Callable[[], None]) -> None:
-        self._test, self._changed = test, changed
+        self._test = test
+        self._changed = changed
         self._calls = BoundedExecutor(MAX_HANGING)
         self._task: asyncio.Task[None] | None = None
         self._answered = asyncio.Event()
@@ -60,7 +61,8 @@ class StorageProbe:
         while True:
             problem = await self._try()
             if self.is_awaited or problem != self.problem:
-                self.problem, self.is_awaited = problem, False
+                self.problem = problem
+                self.is_awaited = False
                 self._changed()
             self._answered.set()
             if problem is None:
@@ -72,7 +74,8 @@ class StorageProbe:
             await self._calls.make(self._test, limit_s=ANSWER_S)
         except TimeoutError:
             return f"it did not respond within {ANSWER_S:.0f} s"
-        except (Untrusted, IsADirectoryError):  # the job has put something in the way, and the storage works
+        except (Untrusted, IsADirectoryError):
+            # The job has put something in the way, and the storage works.
             return None
         except Exception as error:  # storage libraries raise many types
             return getattr(error, "strerror", None) or str(error) or type(error).__name__
@@ -83,7 +86,8 @@ class StorageMonitor:
     """``expects_owner``: the job has claimed its folder, so one without an owner record is not the real one."""
 
     def __init__(self, spec: GroupSpec, index: int, changed: Callable[[], None]) -> None:
-        self._url, self._name = spec.storage_url, f".probe-{index}"
+        self._url = spec.storage_url
+        self._name = f".probe-{index}"
         self.expects_owner = spec.owns_folder
         self.is_local = local_path(spec.storage_url) is not None  # then ranks run inside it
         self.reading, self.writing = StorageProbe(self.require_mounted, changed), StorageProbe(self._write, changed)

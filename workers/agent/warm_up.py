@@ -59,7 +59,8 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     copy_parent_settings()
     sweep_at_exit(spec.key)
     if spec.unix_user and spec.unix_user.gets_folder:
-        choose_umask(Path(spec.storage_url))  # as an agent does, because ranks inherit it from the warm launcher
+        # As an agent does, because ranks inherit it from the warm launcher.
+        choose_umask(Path(spec.storage_url))
     user = spec.unix_user and replace(spec.unix_user, gets_folder=False, earlier_folders=())
     spec = replace(spec, unix_user=user, inputs=(), parent_url=None)
     isolation = isolate_process(spec, mark)
@@ -70,7 +71,8 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     tmp = temporary_folder(mark)
     home = tmp / "job"
     _copy_job(spec, home)
-    spec, changed = replace(spec, storage_url=str(home)), asyncio.Event()
+    spec = replace(spec, storage_url=str(home))
+    changed = asyncio.Event()
     context = NodeContext(spec, 0, mark, user_folder(SHM) / mark, tmp, home, changed.set)
     environment = JobEnvironment(context, find_interface(get_node_ip_address()))
     environment.use_secrets(secrets)
@@ -104,11 +106,14 @@ def _copy_job(spec: GroupSpec, home: Path) -> None:
     unpack_bundle(spec.bundle_url, home / "work")
     if spec.runtime is None:
         return
-    from workers.preparation import image_pull, lock, resolver  # most jobs need none of their imports
+    # Most jobs need none of their imports.
+    from workers.preparation import image_pull, lock, resolver
 
-    if (folder := local_path(spec.storage_url)) and (planted := explain_planted(folder)):
+    folder = local_path(spec.storage_url)
+    if folder and (planted := explain_planted(folder)):
         raise CannotPrepare(planted)
     for name in (lock.NAME, image_pull.PIN) if spec.in_container else (lock.NAME,):
         (home / name).write_bytes(read_small_file(open_folder(spec.storage_url), name, resolver.LARGEST_LOCK))
-    if outside := lock.list_external_packages(lock.PackageLock.parse((home / lock.NAME).read_text())):
+    outside = lock.list_external_packages(lock.PackageLock.parse((home / lock.NAME).read_text()))
+    if outside:
         raise CannotPrepare(f"{outside[0]} comes from a folder outside of the job's code, so only the job itself can build it")

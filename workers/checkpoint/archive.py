@@ -16,7 +16,8 @@ from workers.checkpoint.catalog import read_manifest, read_verified_chunks
 from workers.storage.folders import LocalFolder, RemoteFolder, open_folder
 from workers.system.memory_budget import estimate_size
 
-BLOCK, RECORD = tarfile.BLOCKSIZE, tarfile.RECORDSIZE
+BLOCK = tarfile.BLOCKSIZE
+RECORD = tarfile.RECORDSIZE
 CHUNK = 1 << 20  # bytes; the server holds two or three chunks in memory per slow client
 
 

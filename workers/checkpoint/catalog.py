@@ -133,7 +133,8 @@ def first_after_rollbacks(storage_url: str) -> tuple[int, int]:
 def _apply_marks(newest_first: Sequence[CheckpointRef], marks: Sequence[re.Match[str]]) -> list[CheckpointRef]:
     """Flag the abandoned checkpoints in one pass, because a job can forge any number of marks."""
     rollbacks = sorted((int(mark[2]), int(mark[3]), int(mark[1])) for mark in marks)
-    refs, good_step = [], math.inf
+    refs = []
+    good_step = math.inf
     for ref in newest_first:
         while rollbacks and rollbacks[-1][:2] >= (ref.attempt, ref.generation):
             good_step = min(good_step, rollbacks.pop()[2])
@@ -182,7 +183,8 @@ def find_committed_checkpoint(
 
 def classify_read_error(error: Exception) -> CheckpointProblem:
     """Turn an error from reading a checkpoint into a Problem."""
-    if isinstance(error, OSError) and error.errno == errno.ENOSPC:  # in shared memory, where it was being copied to
+    # In shared memory, where it was being copied to.
+    if isinstance(error, OSError) and error.errno == errno.ENOSPC:
         return CheckpointProblem(RestoreRejection.NO_ROOM, f"shared memory is full: {error}")
     if not isinstance(error, StateError):
         return CheckpointProblem(RestoreRejection.UNREADABLE, f"it cannot be read: {type(error).__name__}: {error}")
@@ -258,7 +260,8 @@ def stage_checkpoint(
         if needed > (free := reclaim_memory(shm, needed)):
             more = "enlarge shared memory or the memory limit, or use more nodes"
             raise StagingMemoryError(f"it needs {needed} bytes in {shm}, but only {free} are free; {more}")
-        new_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=shm))  # its own name, because an earlier call may still hang in storage
+        # Its own name, because an earlier call may still hang in storage.
+        new_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=shm))
         write_staged(contents, share, new_folder, abandoned)
         shutil.rmtree(shm / name, ignore_errors=True)
         new_folder.rename(shm / name)
@@ -315,8 +318,10 @@ def remove_checkpoint(url: str) -> bool:
     folder = open_folder(url)
     if folder.size(PINNED) is not None:
         return False
-    # This and ``pin_checkpoint`` each write their file and then look for the other's, so at most one of them succeeds.
-    with suppress(OSError, StateError):  # a full disk must not prevent the removal, and takes no pin either
+    # This and ``pin_checkpoint`` each write their file and then look for the other's, so at most
+    # one of them succeeds.
+    # A full disk must not prevent the removal, and takes no pin either.
+    with suppress(OSError, StateError):
         folder.write(REMOVING, [], make_folder=False)
     if folder.size(PINNED) is not None:
         folder.remove(REMOVING)
@@ -387,7 +392,8 @@ def _record(folder: CheckpointFolder, *, scan: bool = False) -> CheckpointRecord
 
 def read_verified_chunks(folder: CheckpointFolder, file: FileEntry, chunk_size: int = CHUNK) -> Iterator[bytes]:
     """Yield the file in chunks. Raises StateError at the end if its size or checksum is wrong."""
-    digest, size = xxhash.xxh3_64(), 0
+    digest = xxhash.xxh3_64()
+    size = 0
     with _open_whole(folder, file) as content:
         content.seek(0)
         while size < file.bytes and (chunk := content.read(chunk_size)):
@@ -409,7 +415,8 @@ def _open_whole(folder: CheckpointFolder, file: FileEntry, bundles: OpenBundles 
             content = open_checkpoint(frozen_url(folder.url), bundles).open(file.name)
         except FileNotFoundError:
             raise missing_frozen_error(file.name) from None
-    if (found := content.seek(0, os.SEEK_END)) != file.bytes:
+    found = content.seek(0, os.SEEK_END)
+    if found != file.bytes:
         content.close()
         raise StateError(f"{file.name} has {found} bytes instead of {file.bytes}; it was truncated")
     return content

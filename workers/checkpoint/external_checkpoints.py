@@ -24,7 +24,8 @@ class PackedFolder:
     """The files of a checkpoint in an archive. ``member`` returns (an open file, offset, size in bytes), or raises FileNotFoundError."""
 
     def __init__(self, url: str, member: Callable[[str, ExitStack], tuple[IO[bytes], int, int]]) -> None:
-        self.url, self._member = url, member
+        self.url = url
+        self._member = member
 
     def open(self, name: str) -> io.RawIOBase:
         with ExitStack() as stack:
@@ -97,7 +98,11 @@ class _FileSlice(io.RawIOBase):
     """``size`` bytes of ``file`` from ``offset`` on, as a file."""
 
     def __init__(self, file: IO[bytes], offset: int, size: int, opened: ExitStack) -> None:
-        self._file, self._offset, self._size, self._opened, self._at = file, offset, size, opened, 0
+        self._file = file
+        self._offset = offset
+        self._size = size
+        self._opened = opened
+        self._at = 0
 
     def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
         self._at = offset + (0, self._at, self._size)[whence]

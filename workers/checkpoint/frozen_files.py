@@ -27,7 +27,8 @@ from keepstep.state.tree import StateError
 from workers.storage.folders import CHUNK, LocalFolder, RemoteFolder, open_folder, read_small_file
 from workers.storage.owner import read_owner
 
-SLICES = 32  # a checkpoint checks two: one before it refers to the file, and one when it is read back
+# A checkpoint checks two: one before it refers to the file, and one when it is read back.
+SLICES = 32
 NOTE = ".checked"  # suffix of the note, which has [its attempt and generation, the next slice]
 
 
@@ -35,18 +36,21 @@ class FrozenFiles:
     """The frozen files beside the checkpoint at ``url``, as its attempt and generation see them."""
 
     def __init__(self, url: str) -> None:
-        self.folder, self._reader = open_folder(frozen_url(url)), url.rpartition(".a")[2]
+        self.folder = open_folder(frozen_url(url))
+        self._reader = url.rpartition(".a")[2]
 
     def check(self, file: FileEntry, report: Callable[[int], None] = lambda size: None) -> None:
         """Verify the file or its next slice, and ``report`` the bytes of each piece. Raises StateError, OSError."""
-        turn, blocks = self._turn(file), -(-(file.bytes - file.index_bytes) // BLOCK)
+        turn = self._turn(file)
+        blocks = -(-(file.bytes - file.index_bytes) // BLOCK)
         first, last = (0, blocks) if turn is None else (blocks * turn // SLICES, blocks * (turn + 1) // SLICES)
         try:
             self._read(file, first * BLOCK, last * BLOCK, report)
         except (StateError, OSError):
             self.distrust(file)
             raise
-        with suppress(StateError, OSError):  # a full disk must not keep old checkpoints from being removed
+        # A full disk must not keep old checkpoints from being removed.
+        with suppress(StateError, OSError):
             self.folder.write(file.name + NOTE, [json.dumps([self._reader, 0 if turn is None else (turn + 1) % SLICES]).encode()])
 
     def distrust(self, file: FileEntry) -> None:
@@ -62,10 +66,12 @@ class FrozenFiles:
         return None
 
     def _read(self, file: FileEntry, start: int, end: int, report: Callable[[int], None]) -> None:
-        if (found := self.folder.size(file.name)) != file.bytes:
+        found = self.folder.size(file.name)
+        if found != file.bytes:
             raise StateError(f"{file.name} is missing" if found is None else f"{file.name} has {found} bytes instead of {file.bytes}")
         with self.folder.open(file.name) as content:
-            if isinstance(self.folder, LocalFolder):  # read the storage, not this machine's page cache
+            # Read the storage, not this machine's page cache.
+            if isinstance(self.folder, LocalFolder):
                 with suppress(OSError):
                     os.posix_fadvise(content.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             content.seek(index := file.bytes - file.index_bytes)
@@ -73,7 +79,8 @@ class FrozenFiles:
             content.seek(start)
             for at in range(start, min(end, index), CHUNK):
                 size = min(CHUNK, end - at, index - at)
-                if len(data := content.read(size)) != size or not matches_checksums(memoryview(data), sums, at):
+                data = content.read(size)
+                if len(data) != size or not matches_checksums(memoryview(data), sums, at):
                     raise checksum_error(file.name)
                 report(size)
 
@@ -106,6 +113,7 @@ def _list_needed_files(root: LocalFolder | RemoteFolder) -> set[str] | None:
             continue
         try:
             needed.update(file.name for file in parse_manifest(read_small_file(root.child(name), MANIFEST, LARGEST_MANIFEST)).files)
-        except (FileNotFoundError, StateError):  # in progress, too new, or damaged: retention removes that one in its turn
+        except (FileNotFoundError, StateError):
+            # In progress, too new, or damaged: retention removes that one in its turn.
             return None
     return needed

@@ -106,7 +106,8 @@ def _build_manifest(matches: Iterable[re.Match[bytes]]) -> CheckpointManifest:
         else:
             fields[name] = json.loads(found["value"])
     check_format(fields["format"])
-    fields.setdefault("elastic", True)  # format 1 has this in its trees, so we leave the check to the nodes
+    # Format 1 has this in its trees, so we leave the check to the nodes.
+    fields.setdefault("elastic", True)
     manifest = CheckpointManifest(**fields, nodes=[], files=files)
     check_plausible(manifest)
     return manifest

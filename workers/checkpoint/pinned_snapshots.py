@@ -26,10 +26,12 @@ class PinnedPart:
     """One part of a slot. The description in ``slot`` is verified, but its arrays only through ``pieces``. Raises UnusableSnapshot."""
 
     def __init__(self, slot: SlotSection, checksum: int, shm: Path, rank: int, step: int) -> None:
-        self.slot, self._snapshot = slot, (shm, rank, step)
+        self.slot = slot
+        self._snapshot = (shm, rank, step)
         if xxhash.xxh3_64_intdigest(slot.text) != checksum:
             raise self._damaged()
-        self.extents = read_extents(self._read, len(slot.image))  # of the arrays that this slot stores
+        # Of the arrays that this slot stores.
+        self.extents = read_extents(self._read, len(slot.image))
 
     def pieces(self, path: str) -> Iterator[memoryview]:
         """Yield the bytes of an array."""

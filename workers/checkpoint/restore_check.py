@@ -42,7 +42,8 @@ def try_restoring_share(url: str, shm: Path, step: int, ranks: Sequence[int], wo
 
 def _arrays(contents: CheckpointContents, rank: int, part: SectionKind) -> dict[str, FileExtent]:
     """Return the arrays of a part that the node of ``rank`` must test."""
-    extents, manifest = contents.extents(rank, part), contents.manifest
+    extents = contents.extents(rank, part)
+    manifest = contents.manifest
     if part is SectionKind.OWN:
         return extents
     node = next((index for index, ranks in enumerate(manifest.nodes) if rank in ranks), None)
@@ -60,8 +61,10 @@ def _compare(contents: CheckpointContents, rank: int, part: SectionKind, slots: 
     holders = {path: holder for holder in pinned for path in holder.slot.arrays}
     for path, at, data, start, end in _stream_blocks(contents, _arrays(contents, rank, part), abandoned):
         slot = holders[path].slot
-        if not data.startswith(slot.arrays[path][at : at + end - start], start):  # compares without a copy
-            for _ in holders[path].pieces(slot.tied.get(path, path)):  # raises if the snapshot is to blame
+        # Compares without a copy.
+        if not data.startswith(slot.arrays[path][at : at + end - start], start):
+            # Raises if the snapshot is to blame.
+            for _ in holders[path].pieces(slot.tied.get(path, path)):
                 pass
             raise differs(path)
 
@@ -77,9 +80,11 @@ def _stream_blocks(
         for chunk in contents.chunks(FileExtent(file, 0, max(end for _, end, _ in waiting))):
             if abandoned.is_set():
                 raise InterruptedError("the test was canceled")
-            data, stop = bytes(chunk), first + len(chunk)
+            data = bytes(chunk)
+            stop = first + len(chunk)
             while waiting and waiting[0][0] < stop:
                 begun.append(waiting.popleft())
             for start, end, path in begun:
                 yield path, max(first - start, 0), data, max(start - first, 0), min(end, stop) - first
-            begun, first = [array for array in begun if array[1] > stop], stop
+            begun = [array for array in begun if array[1] > stop]
+            first = stop

@@ -26,7 +26,8 @@ def store_sketches(shm: Path, url: str, step: int, ranks: Sequence[int], stored:
     if count <= stored:
         return stored
     folder = open_folder(url)
-    if folder.size(rank_file(ranks[0])) is None:  # in an object store, a write would bring the folder back
+    # In an object store, a write would bring the folder back.
+    if folder.size(rank_file(ranks[0])) is None:
         raise FileNotFoundError(f"{url} was removed")
     packed = [sketch.pack() if sketch else b"" for sketch in sketches]
     folder.write(f"{PREFIX}{ranks[0]}", [_SIZE.pack(len(data)) + data for data in packed], make_folder=False)
@@ -38,7 +39,8 @@ def deliver_sketches(url: str, shm: Path, ranks: Sequence[int]) -> None:
     content = BytesIO(read_small_file(open_folder(url), f"{PREFIX}{ranks[0]}", len(ranks) * MAX_FILE_BYTES))
     for rank in ranks:
         (size,) = _SIZE.unpack(content.read(_SIZE.size))
-        if sketch := parse_sketch(content.read(size)):
+        sketch = parse_sketch(content.read(size))
+        if sketch:
             write_sketch(shm, rank, DELIVERED_SLOT, sketch)
 
 

@@ -35,7 +35,8 @@ def write_staged(contents: CheckpointContents, share: Sequence[int], folder: Pat
     """Write and verify the files. Raises StateError and OSError, also once ``abandoned`` is set."""
     manifest = contents.manifest
     for rank, part in _parts(share):
-        tree, sums = contents.tree(rank, part), RunningChecksums()
+        tree = contents.tree(rank, part)
+        sums = RunningChecksums()
         with open(folder / SHARED_FILE if part is SectionKind.SHARED else slot_path(folder, rank, 0), "wb") as out:
             out.seek(HEADER)
             for chunk in _image(contents, rank, part):
@@ -64,7 +65,8 @@ def _parts(share: Sequence[int]) -> list[tuple[int, SectionKind]]:
 
 def _image(contents: CheckpointContents, rank: int, part: SectionKind) -> Iterator[bytes | memoryview]:
     files = [FileExtent(file.name, 0, file.bytes - file.index_bytes) for file in contents.files(rank, part)]
-    starts, end = {}, 0
+    starts = {}
+    end = 0
     for file in files:
         starts[file.file], end = end, end + file.size + -file.size % ALIGN
     places = {path: (starts[at.file] + at.start, at.size) for path, at in contents.extents(rank, part).items()}

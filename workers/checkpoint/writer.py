@@ -59,8 +59,11 @@ _INFINITY = {"F64": (8, 0x7FF << 52), "F32": (4, 0xFF << 23), "F16": (2, 0x1F <<
 
 MOST_SHARED_FILES = 64  # every node of a restart opens all of them
 MOST_THREADS = 8  # files that a node writes at once
-MIN_FROZEN_BYTES, MIN_FROZEN_SHARE = 8 << 20, 0.1  # of a file's arrays; less is not worth a file of its own
-ProgressCallback = Callable[[int, int], None]  # (bytes written, total bytes); an exception from it aborts the write
+# Of a file's arrays; less is not worth a file of its own.
+MIN_FROZEN_BYTES = 8 << 20
+MIN_FROZEN_SHARE = 0.1
+# (bytes written, total bytes); an exception from it aborts the write.
+ProgressCallback = Callable[[int, int], None]
 
 
 @dataclass(frozen=True)
@@ -143,7 +146,8 @@ def _plan_file(
 ) -> _PlannedFile:
     """``listed``: the paths that the snapshots list as frozen."""
     holders = {path: part for part in parts for path in part.extents}
-    if missing := [spec.path for spec in specs if spec.path not in holders]:
+    missing = [spec.path for spec in specs if spec.path not in holders]
+    if missing:
         raise StateError(f"this node's snapshots lack {len(missing)} arrays, such as {missing[0]}")
     frozen = {spec.path: spec.size for spec in specs if spec.path in listed}
     pays = sum(frozen.values()) >= max(MIN_FROZEN_BYTES, MIN_FROZEN_SHARE * sum(spec.size for spec in specs))
@@ -175,7 +179,8 @@ def commit_checkpoint(
     places = [folder, root.child(FROZEN)] if any(is_frozen(file.name) for file in files) else [folder]
     sizes = {file.name: file.size for place in places for file in place.files()}
     for file in files:
-        if (found := sizes.get(file.name)) != file.bytes:
+        found = sizes.get(file.name)
+        if found != file.bytes:
             url = places[is_frozen(file.name)].url
             raise StateError(f"{url}/{file.name} has {found} bytes, but its writer reported {file.bytes}; not committed")
     facts = (all(share.finite for share in shares), is_ruined(shares), all(share.elastic for share in shares))
@@ -207,7 +212,10 @@ class _ProgressMeter:
     """Counts the bytes that all threads have written, and reports them. After ``failure`` is set, it stops every thread."""
 
     def __init__(self, total: int, progress: ProgressCallback) -> None:
-        self._total, self._progress, self._written, self._lock = total, progress, 0, threading.Lock()
+        self._total = total
+        self._progress = progress
+        self._written = 0
+        self._lock = threading.Lock()
         self.failure: BaseException | None = None
         progress(0, total)
 
@@ -283,7 +291,9 @@ class _FileContent:
     """The bytes of a file, straight from the slots."""
 
     def __init__(self, plan: FilePlan, holders: Mapping[str, PinnedPart]) -> None:
-        self.plan, self._holders, self._index = plan, holders, b""
+        self.plan = plan
+        self._holders = holders
+        self._index = b""
 
     def chunks(self, report: Callable[[int], None]) -> Iterator[bytes | memoryview]:
         running = RunningChecksums()
@@ -303,7 +313,8 @@ class _FileContent:
 
     def as_frozen(self, node_index: int, meter: _ProgressMeter) -> FileEntry:
         """Name the file by its content, without writing it."""
-        digest, size = xxhash.xxh3_64(), 0
+        digest = xxhash.xxh3_64()
+        size = 0
         with meter.reading() as report:
             for chunk in self.chunks(report):
                 digest.update(chunk)

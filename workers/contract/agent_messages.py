@@ -37,7 +37,8 @@ class ProcessStack:
     works: bool | None = None  # it used CPU time or moved data; None: unknown
     waits_for: KernelWait = KernelWait.UNKNOWN  # what its main thread waited for all the time
     helper: Identifier | None = None  # where another thread is busy with work that may end
-    in_compiled_call: bool = False  # the user's line waits inside a function that the framework has compiled
+    # The user's line waits inside a function that the framework has compiled.
+    in_compiled_call: bool = False
 
 
 @dataclass(frozen=True)
@@ -63,7 +64,8 @@ class RankStacks:
     children: tuple[ProcessStack, ...]
     text: str
     pending: CollectiveWait | None = None  # the oldest one, from PyTorch's flight recorder
-    entered: dict[Identifier, int] = field(default_factory=dict)  # by process group: the number of the rank's last collective
+    # By process group: the number of the rank's last collective.
+    entered: dict[Identifier, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -77,7 +79,8 @@ class SnapshotCopy:
     world_size: int  # when the snapshot was taken
 
 
-GenerationId = tuple[int, int]  # (attempt, generation); an attempt may reuse the numbers of generations that the server never saw
+# (attempt, generation); an attempt may reuse the numbers of generations that the server never saw.
+GenerationId = tuple[int, int]
 
 
 @dataclass(frozen=True)
@@ -226,20 +229,27 @@ class AgentStatus:
     stopped: bool  # no rank runs here
     ranks: tuple[RankReport, ...]
     holdings: tuple[StoredSnapshot, ...]  # snapshots in memory, from a stop until ranks may restore
-    staged: dict[Identifier, CheckpointProblem | None]  # checkpoint URL -> problem; None: ready to restore
+    # Checkpoint URL -> problem; None: ready to restore.
+    staged: dict[Identifier, CheckpointProblem | None]
     pinned: dict[int, int]  # rank -> step of its pinned snapshot
     metrics: dict[str, float]
     stuck: tuple[int, ...] = ()  # pids that survive SIGKILL
     at: float | None = None  # Unix time on this node's clock
-    silent: dict[int, float] = field(default_factory=dict)  # rank -> seconds since its last step or phase
-    idle: dict[int, float] = field(default_factory=dict)  # the same, but batches and output of its training thread count too
-    quiet: dict[int, float] = field(default_factory=dict)  # rank -> seconds without log output and CPU time, if silence_s is set
-    missing_files: tuple[Identifier, ...] | None = None  # missing ``success.files``, once all ranks here exited with code 0
+    # Rank -> seconds since its last step or phase.
+    silent: dict[int, float] = field(default_factory=dict)
+    # The same, but batches and output of its training thread count too.
+    idle: dict[int, float] = field(default_factory=dict)
+    # Rank -> seconds without log output and CPU time, if silence_s is set.
+    quiet: dict[int, float] = field(default_factory=dict)
+    # Missing ``success.files``, once all ranks here exited with code 0.
+    missing_files: tuple[Identifier, ...] | None = None
     stacks_of: float | None = None  # the request that ``stacks`` answers
     stacks: tuple[RankStacks, ...] = ()
-    notes: tuple[tuple[int, EventReason, str], ...] = ()  # events as (rank, reason, message), oldest first
+    # Events as (rank, reason, message), oldest first.
+    notes: tuple[tuple[int, EventReason, str], ...] = ()
     notes_left_out: int = 0  # older ones, which a coordinator has heard before
-    jumps: tuple[tuple[int, str], ...] = ()  # resumes at which a curve jumped, as (the generation before, message), oldest first
+    # Resumes at which a curve jumped, as (the generation before, message), oldest first.
+    jumps: tuple[tuple[int, str], ...] = ()
     rise: LossRise | None = None  # the newest
     copies: tuple[SnapshotCopy, ...] = ()  # reported as long as ``holdings``
     parity: tuple[HeldParity, ...] = ()  # the same
@@ -252,22 +262,29 @@ class AgentStatus:
     separates_replicas: bool = False  # this generation has got ``SeparateReplicas``
     fetch: FetchStatus | None = None  # None unless the ranks wait for their state
     saving: SaveProgress | None = None  # this node's share of a checkpoint
-    problem_kind: FailureClass = FailureClass.UNKNOWN  # who is to blame for ``problem``, as far as one node can tell
+    # Who is to blame for ``problem``, as far as one node can tell.
+    problem_kind: FailureClass = FailureClass.UNKNOWN
     fenced: int = -1  # generations up to this one were stopped and never start again
-    lineup: int | None = None  # ``active_nodes_hash`` of the one by which it has sorted its snapshots; None while ranks run
+    # ``active_nodes_hash`` of the one by which it has sorted its snapshots; None while ranks run.
+    lineup: int | None = None
     inbox: PeerAddress = field(kw_only=True)  # this agent's port
     broken_links: tuple[BrokenLink, ...] = ()
     network_s: float = math.inf  # it ends its ranks when a link is silent for this long
     severed: BrokenLink | None = None  # the link for which it ended the ranks of this generation
     addresses: tuple[Identifier, ...] = ()  # from which its ranks may connect to other nodes
-    preparing: str = ""  # the long work that it does before it can get ready, or at which ``problem`` arose
+    # The long work that it does before it can get ready, or at which ``problem`` arose.
+    preparing: str = ""
     input_changed: bool = False  # ``problem`` is that the job's data is not that of its first start
     storage_refused: bool = False  # ``problem`` is that the job may not create its folder
     storage: StorageStatus = StorageStatus()
-    retries_files: bool = False  # an object store has not accepted the last files or logs of its ended ranks yet
-    doubtful_checkpoint: str | None = None  # fingerprint of the script's own, if the ranks start from one that may be half-written
-    copying: bool = False  # the script's files or its logs are on their way to or from an object store
-    error: ErrorReport | None = None  # the exception of a launcher or a store that is behind ``problem``
+    # An object store has not accepted the last files or logs of its ended ranks yet.
+    retries_files: bool = False
+    # Fingerprint of the script's own, if the ranks start from one that may be half-written.
+    doubtful_checkpoint: str | None = None
+    # The script's files or its logs are on their way to or from an object store.
+    copying: bool = False
+    # The exception of a launcher or a store that is behind ``problem``.
+    error: ErrorReport | None = None
 
 
 @dataclass(frozen=True)
@@ -289,7 +306,8 @@ class RestoreOrder:
     world_size: int | None = None  # if another number of ranks saved it
     pending: bool = False
     newest_step: int | None = None  # see ``RestoreConfig``
-    held_step: int | None = None  # agents pin its snapshots, which become a checkpoint if the resume differs
+    # Agents pin its snapshots, which become a checkpoint if the resume differs.
+    held_step: int | None = None
     separates_replicas: bool = False  # each rank saves its whole replica from its first snapshot on
 
     @property
@@ -308,14 +326,18 @@ class LaunchOrder:
     master_address: str
     master_port: int
     agent_store: bool  # an agent serves the store at that port; otherwise rank 0 does
-    store_secret: str = field(default="", repr=False)  # signs entries, because users of the job's other nodes can write too
+    # Signs entries, because users of the job's other nodes can write too.
+    store_secret: str = field(default="", repr=False)
     neighbors: tuple[PeerAddress, ...] = ()  # of the next and the previous node
     peers: tuple[str, ...] = ()  # "host:port" of each rank, if the strategy needs them
-    hosts: tuple[str, ...] = ()  # the addresses of the lineup, which alone may connect; empty: as at the agent's last launch
-    parity_group: tuple[ParityMember, ...] = ()  # the other nodes, in the order of the stripes that this one covers
+    # The addresses of the lineup, which alone may connect; empty: as at the agent's last launch.
+    hosts: tuple[str, ...] = ()
+    # The other nodes, in the order of the stripes that this one covers.
+    parity_group: tuple[ParityMember, ...] = ()
     parent: PeerAddress | None = None  # in the tree of the rounds
     children: tuple[PeerAddress, ...] = ()
-    holders: tuple[PeerAddress, ...] = ()  # only for a resize: all nodes, because each keeps a share of the old ranks' state
+    # Only for a resize: all nodes, because each keeps a share of the old ranks' state.
+    holders: tuple[PeerAddress, ...] = ()
     arguments: tuple[str, ...] = ()  # of ``restart.resume``
 
 
@@ -349,7 +371,8 @@ class CatalogEntry:
     finite: bool = True  # False: metrics were NaN or infinite at this step
     manifest: bool = True  # False: left from an interrupted write or removal
     world_size: int | None = None  # of the job that wrote it
-    base: CatalogEntry | None = None  # its base checkpoint, see ``keepstep.snapshot.formats.checkpoint_format``
+    # Its base checkpoint, see ``keepstep.snapshot.formats.checkpoint_format``.
+    base: CatalogEntry | None = None
     ruined: bool = False  # see ``CheckpointRecord``
     abandoned: bool = False  # according to a rollback's mark in storage
     attempt: int = field(default=0, compare=False)

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 
 from keepstep.protocol.messages import ExitCode
 
-CHUNK_BYTES = 32 * 1024  # of each stream in one message; Ray would move larger ones through its object store
+# Of each stream in one message; Ray would move larger ones through its object store.
+CHUNK_BYTES = 32 * 1024
 WAIT_S = 1.0  # for output, or for room for input; then the call returns, and the client calls again
 
 

@@ -125,7 +125,8 @@ class UnixUser:
     uid: int | None = None  # None: the machines have an account of this name
     optional: bool = False  # a node that does not run as root keeps its own user
     refusal: str | None = None  # why the server has no user for it
-    earlier_folders: tuple[str, ...] = ()  # of the project's jobs that it reads; the user must own them too
+    # Of the project's jobs that it reads; the user must own them too.
+    earlier_folders: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -150,15 +151,19 @@ class GroupSpec:
     trial: Trial | None = None
     stop_at: int | None = None  # the ranks pause after this step; the group then saves and ends
     first_generation: int = 0  # generations are numbered across all attempts of a job
-    prior_failures: tuple[Failure, ...] = ()  # failures of earlier attempts, which count towards budgets
+    # Failures of earlier attempts, which count towards budgets.
+    prior_failures: tuple[Failure, ...] = ()
     prior_best_step: int | None = None
     prior_counted_step: int | None = None
     prior_protection: ProtectionState | None = None
-    prior_longest_pause: float = 0.0  # longest harmless time between two steps in earlier attempts, seconds
-    committed_step: int = 0  # newest committed checkpoint of earlier attempts, else that of ``origin``; 0: none
+    # Longest harmless time between two steps in earlier attempts, seconds.
+    prior_longest_pause: float = 0.0
+    # Newest committed checkpoint of earlier attempts, else that of ``origin``; 0: none.
+    committed_step: int = 0
     origin: Origin | None = None  # used until the job has its own checkpoint
     follows_failure: bool = False  # the job has not trained since its last incident
-    inherits: tuple[int, int] | None = None  # nodes may have kept the snapshots of this (attempt, generation), or of a later one
+    # Nodes may have kept the snapshots of this (attempt, generation), or of a later one.
+    inherits: tuple[int, int] | None = None
     roles: tuple[str, ...] = ()  # by rank, the training ones first; empty: all ranks train
     warm: bool = False  # its launchers may be forks of warm launchers
     project: str = ""  # its jobs share the warm launchers that hold libraries

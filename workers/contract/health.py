@@ -48,7 +48,8 @@ class Condition:
     action: HealthAction
     remedy: str  # what the operator should do, in one line
     evidence: str = ""  # the kernel's line, or the values that were read
-    latched: bool = False  # it stays after its signal is gone, until a reboot or until a person clears it
+    # It stays after its signal is gone, until a reboot or until a person clears it.
+    latched: bool = False
 
 
 @dataclass(frozen=True)
@@ -113,10 +114,13 @@ class HealthReport:
     memory: str  # opaque text of a few kB at most; store it whenever it changes, which is rare
     at: float  # Unix seconds of the poll, on the server's clock
     usage: Usage = Usage()
-    settled: bool = True  # False: the monitor is too new to have found faults that must last for a few polls
+    # False: the monitor is too new to have found faults that must last for a few polls.
+    settled: bool = True
     notice: SpotNotice | None = None
-    parts: tuple[tuple[str, HealthReport], ...] = ()  # if the machine has several workers: Ray's id and the report of each
-    unavailable_checks: tuple[str, ...] = ()  # "what: why" for each check that cannot work on this node
+    # If the machine has several workers: Ray's id and the report of each.
+    parts: tuple[tuple[str, HealthReport], ...] = ()
+    # "what: why" for each check that cannot work on this node.
+    unavailable_checks: tuple[str, ...] = ()
     storage_mount: str = ""  # changes when the storage is mounted, unmounted, read-only or silent
 
 

@@ -22,7 +22,8 @@ from workers.contract.timesheet import Timesheet
 SCHEMA = 4  # a node of schema 3 would ignore a project's uid, and fail its jobs
 VACATES_SINCE = 3  # older coordinators ignore ``Vacate``
 
-# The server holds each field of a report to its type. ``sanitizing`` has the limits of those that declare none.
+# The server holds each field of a report to its type. ``sanitizing`` has the limits of those that
+# declare none.
 Serial = Annotated[int, ValueLimits(2**63 - 1)]
 ShortText = Annotated[str, ValueLimits(1000)]
 _RECORDS = ValueLimits(1000)
@@ -40,7 +41,8 @@ class GroupPhase(StrEnum):
     WARMING = "WARMING"  # agents respond, launchers import the framework
     STARTING = "STARTING"  # the first ranks are starting, no step yet
     RUNNING = "RUNNING"
-    RECOVERING = "RECOVERING"  # from a failure to the first new step; without reported steps, to the launch
+    # From a failure to the first new step; without reported steps, to the launch.
+    RECOVERING = "RECOVERING"
     ENDING = "ENDING"  # after SIGTERM, during the grace period
     ENDED = "ENDED"  # all processes have ended; the outcome is set
 
@@ -152,15 +154,20 @@ class NodeReport:
     missing: int = 0  # nodes that it lacks to train at full size
     wanted: int = 0  # the same, plus spares
     shunned: frozenset[str] = frozenset()  # ids of nodes that it cannot use
-    gone: frozenset[int] = frozenset()  # held ones that are lost or have left the job; they cost nothing
+    # Held ones that are lost or have left the job; they cost nothing.
+    gone: frozenset[int] = frozenset()
     vacate: Vacate | None = None  # as in the last grant
     refusal: str = ""  # why it keeps running instead
     lineup: frozenset[int] | None = None  # the nodes that train; None from coordinators of 0.2
     unwanted: int | None = None  # as in the last grant
     copy_holder: NodePlace | None = None  # likewise
-    copy_bytes: Serial = 0  # of shared memory on a holder, for one step and the next. 0: it wants none, as in its first 20 s of training
-    failed_holders: frozenset[str] = frozenset()  # ids of nodes that were short of memory, or did not respond
-    last_state_on: str | None = None  # node id of a holder with the last good state. Even if withdrawn, it stays until that is safe
+    # Of shared memory on a holder, for one step and the next. 0: it wants none, as in its first
+    # 20 s of training.
+    copy_bytes: Serial = 0
+    # Ids of nodes that were short of memory, or did not respond.
+    failed_holders: frozenset[str] = frozenset()
+    # Node id of a holder with the last good state. Even if withdrawn, it stays until that is safe.
+    last_state_on: str | None = None
 
     @property
     def needs_copy(self) -> bool:
@@ -195,8 +202,10 @@ class Failure:
     step: int | None
     is_drill: bool = False
     is_excused: bool = False  # a kill or a likely outage, which says nothing about the script
-    rerun_step: int | None = None  # the script failed after this step, and no restart has come past it yet
-    may_skip: bool = False  # a first crash, whose code a restart may skip without a warning. Stays set if one did
+    # The script failed after this step, and no restart has come past it yet.
+    rerun_step: int | None = None
+    # A first crash, whose code a restart may skip without a warning. Stays set if one did.
+    may_skip: bool = False
 
 
 @dataclass(frozen=True)
@@ -238,29 +247,38 @@ class RankReport:
     restored: int | None = None  # step of the restored state; 0: started from zero
     restored_at: float | None = None
     first_step_at: float | None = None  # of this generation
-    new_step_at: float | None = None  # when it finished its first step that no earlier generation had reached
-    failed_at: float | None = None  # when its script raised an exception; the process may still be exiting
+    # When it finished its first step that no earlier generation had reached.
+    new_step_at: float | None = None
+    # When its script raised an exception; the process may still be exiting.
+    failed_at: float | None = None
     error: ErrorReport | None = None
-    nonfinite: tuple[tuple[str, int], ...] = ()  # (metric, first step at which it was NaN or infinite)
-    nonfinite_since: int | None = None  # first step of the current series of at least 3 such reports
+    # (metric, first step at which it was NaN or infinite).
+    nonfinite: tuple[tuple[str, int], ...] = ()
+    # First step of the current series of at least 3 such reports.
+    nonfinite_since: int | None = None
     unrepeated: Identifier | None = None  # only agents of release 0.2 and earlier set it
     oom_killed: str | None = None  # evidence that the kernel killed it for its memory, for messages
     disk_full: str | None = None  # the full disk when it failed, for messages
     tail: str = ""  # last log lines, unless it exited with code 0
     node_name: Identifier = ""
     times: StepTimes | None = None  # up to ``step``
-    recent_times: StepTimes | None = None  # of the last minutes; right after a restart in place, those from before it
+    # Of the last minutes; right after a restart in place, those from before it.
+    recent_times: StepTimes | None = None
     role: Identifier | None = None
     restarts: int = 0  # how often it has restarted alone in this generation
     last_words: str = ""  # of a rank that failed: recent lines with which a library ends a process
     safe: SafeSteps | None = None  # only for the first rank of a node, while ranks run
     loaded_at: float | None = None  # when the script asked for its state
     counted: bool = False  # the script reports no steps, so ``step`` counts its optimizer's updates
-    loaded_step: int | None = None  # if ``counted``: the optimizer's own count before them; None: ``step`` does not follow such a count
-    node_gpus: tuple[Identifier, ...] = ()  # only for the first rank of a node: numbers or UUIDs of the job's GPUs there
+    # If ``counted``: the optimizer's own count before them; None: ``step`` does not follow such a
+    # count.
+    loaded_step: int | None = None
+    # Only for the first rank of a node: numbers or UUIDs of the job's GPUs there.
+    node_gpus: tuple[Identifier, ...] = ()
     protection: ProtectionReport | None = None  # if the rank knows that it has less than snapshots
     first_update: FirstUpdate | None = None  # only for rank 0, with ``updates``
-    has_left_trainer: bool = False  # its script has no KeepStep calls, so it cannot announce the work that follows
+    # Its script has no KeepStep calls, so it cannot announce the work that follows.
+    has_left_trainer: bool = False
     is_unasked: bool = False  # a trainer's callback has joined the job, and not the script
     updates: CountedUpdates | None = None  # only for rank 0, while it reports no steps
     finite_step: int | None = None  # the newest at which a sample of its weights was sound
@@ -308,7 +326,9 @@ class Incident:
     attempt: int
     generation: int  # the generation that failed
     at: float  # estimated time of the failure
-    cause: str  # stable token: signal, exception, exit_code, early_exit, hang, agent_lost, node_lost, group_lost, ...
+    # Stable token: signal, exception, exit_code, early_exit, hang, agent_lost, node_lost,
+    # group_lost, ...
+    cause: str
     kind: FailureClass
     evidence: str  # what happened, and where
     action: FollowUp
@@ -320,7 +340,8 @@ class Incident:
     exit_code: int | None = None
     signal: int | None = None
     excerpt: str = ""  # last log lines or traceback of the blamed rank, at most 8 KiB
-    stacks: dict[int, str] = field(default_factory=dict)  # for hangs: rank -> Python stacks, limited in size
+    # For hangs: rank -> Python stacks, limited in size.
+    stacks: dict[int, str] = field(default_factory=dict)
     drill: str | None = None
     last_step: int | None = None
     resumed_step: int | None = None
@@ -328,13 +349,17 @@ class Incident:
     restored_from: Source = Source.NONE
     # detect, stop, launch, load, restore, first_step
     phases_ms: Annotated[dict[ShortText, float], ValueLimits(20)] = field(default_factory=dict)
-    recovery_seconds: float | None = None  # until the first new step; without reported steps, until the launch
+    # Until the first new step; without reported steps, until the launch.
+    recovery_seconds: float | None = None
     recovered_at: float | None = None
-    number: int = 0  # counts the attempt's restarts of single ranks, from 1; 0: the failure ended the generation
+    # Counts the attempt's restarts of single ranks, from 1; 0: the failure ended the generation.
+    number: int = 0
     verification: Verification | None = None  # None until the resume has a verdict
     verification_detail: str = ""
-    verification_steps: int = 0  # repeated on purpose. With ``lost_steps``, they add up to ``last_step - resumed_step``
-    at_least: bool = False  # no agent saw the ranks end, so they may have made more steps, or stood for longer
+    # Repeated on purpose. With ``lost_steps``, they add up to ``last_step - resumed_step``.
+    verification_steps: int = 0
+    # No agent saw the ranks end, so they may have made more steps, or stood for longer.
+    at_least: bool = False
 
     @property
     def key(self) -> tuple[int, int, int]:
@@ -412,7 +437,8 @@ class CheckpointRecord:
     write_seconds: float
     finite: bool = True  # False: metrics were NaN or infinite at this step
     ruined: bool = False  # NaN has spread through its arrays, or a rollback has abandoned it
-    frozen_bytes: int = field(default=0, compare=False)  # of ``bytes``, shared with other checkpoints; only its event keeps this
+    # Of ``bytes``, shared with other checkpoints; only its event keeps this.
+    frozen_bytes: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True)
@@ -462,7 +488,8 @@ class GroupReport:
     events: Annotated[tuple[GroupEvent, ...], _RECORDS] = ()
     checkpoints: Annotated[tuple[CheckpointRecord, ...], _RECORDS] = ()
     pruned: Annotated[tuple[str, ...], _RECORDS] = ()  # URLs of removed checkpoints
-    checks: Annotated[tuple[CheckpointCheck, ...], _RECORDS] = ()  # oldest first, including checkpoints of earlier attempts
+    # Oldest first, including checkpoints of earlier attempts.
+    checks: Annotated[tuple[CheckpointCheck, ...], _RECORDS] = ()
     saving: SaveProgress | None = None  # all nodes together
     started_at: float | None = None  # first time RUNNING
     resumed_step: int | None = None  # restored step of the newest generation
@@ -476,10 +503,13 @@ class GroupReport:
     timesheet: Timesheet | None = None  # likewise; it grows without a new ``version``
     run_ended: RunEnded | None = None  # the outcome that an earlier attempt left in storage
     protection: ProtectionState | None = None  # None from coordinators of 0.2
-    revision: int | None = None  # of its budgets and secrets; None: a coordinator of 0.2, which takes no changes
-    resumes: Annotated[tuple[ResumeResult, ...], ValueLimits(200)] = ()  # of this attempt, oldest first
+    # Of its budgets and secrets; None: a coordinator of 0.2, which takes no changes.
+    revision: int | None = None
+    # Of this attempt, oldest first.
+    resumes: Annotated[tuple[ResumeResult, ...], ValueLimits(200)] = ()
     first_restore: FirstRestore | None = None
-    takeover_generation: int | None = None  # of the saved state that this coordinator began with, if any
+    # Of the saved state that this coordinator began with, if any.
+    takeover_generation: int | None = None
     all_ranks_ended: bool = False  # it has ended, and each node has confirmed that no rank is left
     schema: int = SCHEMA
 

@@ -25,11 +25,13 @@ class StartKind(StrEnum):
 class StartHistory:
     generation: int = -1  # the newest one with ranks
     kind: StartKind | None = None  # of that generation; None until it trains
-    step_before: int | None = None  # what the job had reached before it; 0: unknown; None: KeepStep saw no step
+    # What the job had reached before it; 0: unknown; None: KeepStep saw no step.
+    step_before: int | None = None
     first_update: FirstUpdate | None = None  # of the job's first start, if its steps were counted
     first_step: int = 0  # the optimizer's own count before that update
     highest_lost_step: int = 0  # of all starts that were lost
-    switched_in: int | None = None  # the newest generation that went on with another optimizer or state
+    # The newest generation that went on with another optimizer or state.
+    switched_in: int | None = None
 
     @property
     def counts_from_zero(self) -> bool:
@@ -81,9 +83,11 @@ class ProtectionState:
     starts: StartHistory = StartHistory()
     later_stage: LaterStage | None = None  # until the job reports a new step
     is_unasked: bool = False  # in any generation; see ``RankReport``
-    needs_resume_arguments: bool = False  # some training of the job, or of the one that it retries, had no snapshots
+    # Some training of the job, or of the one that it retries, had no snapshots.
+    needs_resume_arguments: bool = False
     rollbacks: Annotated[tuple[Rollback, ...], ValueLimits(KEPT_ROLLBACKS)] = ()  # oldest first
-    good_steps: Annotated[tuple[int, ...], ValueLimits(10)] = ()  # the last ones before alarms, for retention
+    # The last ones before alarms, for retention.
+    good_steps: Annotated[tuple[int, ...], ValueLimits(10)] = ()
 
     @property
     def is_known(self) -> bool:

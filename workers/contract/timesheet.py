@@ -32,7 +32,8 @@ class Bucket(StrEnum):
     IDLE_GPUS = "idle_gpus"  # GPUs that the job held, but did not use
 
 
-# The others have a cost but no seconds: they hold a part of the job's hardware while the rest does something else.
+# The others have a cost but no seconds: they hold a part of the job's hardware while the rest does
+# something else.
 TIMED_BUCKETS: tuple[Bucket, ...] = tuple(bucket for bucket in Bucket if bucket not in (Bucket.SPARE, Bucket.IDLE_GPUS))
 
 
@@ -52,5 +53,6 @@ class Timesheet:
     pending_s: Seconds = 0.0
     age_s: Seconds = 0.0
     steps: int = 0
-    opened_at: float = field(default=0.0, compare=False)  # that start, on the node's clock; it changes if all saved state was lost
+    # That start, on the node's clock; it changes if all saved state was lost.
+    opened_at: float = field(default=0.0, compare=False)
     drill_s: float = 0.0  # the part of the settled recovery and repeated steps that drills caused

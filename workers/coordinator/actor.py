@@ -85,12 +85,15 @@ SAVE_S = 5.0  # for a keeper to accept the state; then the order that waits for 
 class Coordinator:
     def __init__(self, *pieces: bytes) -> None:
         """``pieces``: (spec, secrets, fencing token of the server), split by ``arguments.cut``. Secrets are never saved."""
-        copy_parent_settings()  # or the kernel might kill the coordinator when a rank runs out of memory
+        # Or the kernel might kill the coordinator when a rank runs out of memory.
+        copy_parent_settings()
         arguments: tuple[GroupSpec, Secrets, int] = join_arguments(pieces)
         spec, secrets, fence = arguments
         check_schema(spec)
-        self.spec, self._isolation = spec, isolate_process(spec)
-        gc.set_threshold(max(gc.get_threshold()[0], 20 * spec.processes))  # or the collector scans all reports again and again
+        self.spec = spec
+        self._isolation = isolate_process(spec)
+        # Or the collector scans all reports again and again.
+        gc.set_threshold(max(gc.get_threshold()[0], 20 * spec.processes))
         self.clock = SteadyClock()
         self.shell = CoordinatorCore(spec, fence, self.clock.now())
         self._attention = StallDetector(STALL_CHECK_S)
@@ -99,7 +102,8 @@ class Coordinator:
         self.listing = CatalogReader(spec, lambda: self.group)
         self._outputs: OutputsResult | None = None
         self._hosts: tuple[str, ...] = ()
-        self._trusting: set[str] = set()  # incarnations of the agents that have launched with these hosts
+        # Incarnations of the agents that have launched with these hosts.
+        self._trusting: set[str] = set()
         self._notes: list[AgentEvent] = []
         self._lapse_s = 0.0  # stalls that no decision has accounted for yet
         self.checkpoints = CheckpointTasks(spec, self.agents.call, self.agents.each, self._save_progress, self.clock.now, self._pace.wake)
@@ -120,7 +124,8 @@ class Coordinator:
         except Exception:
             _log.exception("this coordinator cannot take over the group; Ray starts another one")
             os._exit(1)
-        await self._shutdowns.read(self.group)  # first, so that a node that has just shut down gets no blame
+        # First, so that a node that has just shut down gets no blame.
+        await self._shutdowns.read(self.group)
         self._tasks.append(asyncio.create_task(self._watch_shutdowns()))
         self.agents.track(self.group)
         while not self.agents.closed:
@@ -157,9 +162,11 @@ class Coordinator:
 
     def _decide(self) -> float | None:
         self._excuse()
-        before, version = self.group, self.shell.version
+        before = self.group
+        version = self.shell.version
         seen = replace(self._observation(), results=self.checkpoints.results(), notes=tuple(self._notes), lapse_s=self._lapse_s)
-        self._notes, self._lapse_s = [], 0.0
+        self._notes = []
+        self._lapse_s = 0.0
         decision, unsaved = self.shell.decide(seen, self.clock.now())
         self.agents.track(self.group)
         self.checkpoints.committer.spec, self.checkpoints.committer.leading = self.group.spec, committing_generation(self.group)
@@ -284,10 +291,12 @@ class Coordinator:
     async def _send_launches(self, orders: Mapping[int, LaunchOrder], hosts: tuple[str, ...]) -> None:
         """Add ``hosts``, which grow with the job, only for agents that do not have them."""
         if hosts != self._hosts:
-            self._hosts, self._trusting = hosts, set()
+            self._hosts = hosts
+            self._trusting = set()
         trusting = self._trusting
         informed = {a.index for a in self.agents.seen.values() if a.status and a.status.incarnation in trusting}
-        secrets = self.agents.secrets if self.shell.revision > self.spec.revision else None  # else agents may have newer ones
+        # Else agents may have newer ones.
+        secrets = self.agents.secrets if self.shell.revision > self.spec.revision else None
         launches = {index: LaunchRanks(own if index in informed else replace(own, hosts=hosts), secrets) for index, own in orders.items()}
         answers = await self._send_with_state(launches)
         trusting.update(status.incarnation for index, status in answers.items() if status.generation == orders[index].generation)
@@ -295,7 +304,8 @@ class Coordinator:
     async def _fetch(self, action: FetchState) -> None:
         if action.generation == self.group.generation.number:
             plan = plan_fetches(self.group, self._observation())
-            orders = {id(own): FetchParts(action.generation, own) for own in plan.values()}  # after a resize, all nodes get the same
+            # After a resize, all nodes get the same.
+            orders = {id(own): FetchParts(action.generation, own) for own in plan.values()}
             await self.agents.call_each({index: orders[id(own)] for index, own in plan.items()})
 
     async def _store_outputs(self, order: StoreOutputs) -> None:
@@ -348,7 +358,8 @@ class Coordinator:
         except RayActorError:
             if fault != "agent":
                 raise ValueError(f"rank {rank} is not running; try again when the job trains") from None
-            return f"the agent of rank {rank} has died"  # on a busy node, it kills itself before its answer is sent
+            # On a busy node, it kills itself before its answer is sent.
+            return f"the agent of rank {rank} has died"
         self.agents.heard(index, status)
         return message
 

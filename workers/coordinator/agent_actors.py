@@ -49,7 +49,8 @@ def list_reserved_nodes(key: str) -> list[NodePlace]:
 def make_agent(pickled: PickledArgument[GroupSpec], place: NodePlace, secrets: Secrets) -> Any:
     """Return the agent of a node. Create it if it does not exist. Raises NodeGone."""
     spec = pickled.value
-    address, reservation = find_node_address(place.node_id, LISTED_S), _reservation(spec.key, place)
+    address = find_node_address(place.node_id, LISTED_S)
+    reservation = _reservation(spec.key, place)
     if reservation is None:
         raise NodeGone(f"node {place.label} was released")
     options: dict[str, Any] = {
@@ -58,7 +59,8 @@ def make_agent(pickled: PickledArgument[GroupSpec], place: NodePlace, secrets: S
         "get_if_exists": True,
         "num_cpus": spec.resources.cpus_per_node,
         "num_gpus": spec.resources.gpus_per_node,
-        "max_restarts": 0,  # Ray then reports a death within 20 ms, and the coordinator creates the next agent
+        # Ray then reports a death within 20 ms, and the coordinator creates the next agent.
+        "max_restarts": 0,
         "max_concurrency": 1000,
         "scheduling_strategy": PlacementGroupSchedulingStrategy(reservation, placement_group_bundle_index=0),
     }
@@ -76,13 +78,15 @@ def make_holder(pickled: PickledArgument[GroupSpec], place: NodePlace) -> Any:
         "max_restarts": 0,
         "scheduling_strategy": NodeAffinitySchedulingStrategy(place.node_id, soft=False),
     }
-    address, owner = find_node_address(place.node_id, LISTED_S), ray.get_runtime_context().namespace
+    address = find_node_address(place.node_id, LISTED_S)
+    owner = ray.get_runtime_context().namespace
     return make_remote(CopyHolder).options(**options).remote(pickled, place, address, owner)
 
 
 def find_holders(key: str, known: Collection[int]) -> list[Any]:
     """Return the group's agents besides the ``known`` ones, which have a reservation."""
-    prefix, others = agent_name(key, 0).removesuffix("0"), {agent_name(key, index) for index in known}
+    prefix = agent_name(key, 0).removesuffix("0")
+    others = {agent_name(key, index) for index in known}
     names = ray.util.list_named_actors() if ray.is_initialized() else []
     return [ray.get_actor(name) for name in names if name.startswith(prefix) and name not in others]
 
@@ -94,7 +98,8 @@ def kill_holder(key: str, place: NodePlace) -> None:
 
 def release_node(key: str, place: NodePlace) -> None:
     """Remove a node's reservation. Ray ends its agent with it."""
-    if (reservation := _reservation(key, place)) is not None:
+    reservation = _reservation(key, place)
+    if reservation is not None:
         ray.util.remove_placement_group(reservation)
 
 

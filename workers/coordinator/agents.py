@@ -76,7 +76,11 @@ class AgentPool:
         self._key = spec.key
         self.closed = False
         self.seen: dict[int, AgentObservation] = {}
-        self._spec, self.secrets, self._clock, self._changed, self._say = PickledArgument(spec), secrets, clock, changed, say
+        self._spec = PickledArgument(spec)
+        self.secrets = secrets
+        self._clock = clock
+        self._changed = changed
+        self._say = say
         self.released: set[int] = set()
         self._places: dict[int, NodePlace] = {}
         self._agents: dict[int, Any] = {}
@@ -132,7 +136,8 @@ class AgentPool:
                 _log.warning("a copy holder does not respond: %s", found)
             elif found.state and (place := found.state.group.membership.copy.holder) and place.index == found.status.index:
                 self._add([place])
-                self._agents[place.index], answers[place.index] = agent, found
+                self._agents[place.index] = agent
+                answers[place.index] = found
         return answers
 
     async def _find_agent(self, index: int) -> FollowResponse | None:
@@ -190,7 +195,8 @@ class AgentPool:
             except (ActorDiedError, OutOfMemoryError) as error:
                 if isinstance(error, OutOfMemoryError):
                     self.seen[index] = replace(self.seen[index], killed_for_memory=True)
-                await self._look_for_node(index)  # first, so that a lost node is not reported as a lost agent
+                # First, so that a lost node is not reported as a lost agent.
+                await self._look_for_node(index)
                 self._missed(index, died=True)
                 await self._replace_agent(index)
             except Exception as error:  # keep polling whatever Ray raises
@@ -204,11 +210,13 @@ class AgentPool:
                 await asyncio.sleep(0.1)
 
     async def _poll(self, index: int, agent: Any) -> None:
-        known, wait_s = self.seen[index].status, self._heartbeat_s
+        known = self.seen[index].status
+        wait_s = self._heartbeat_s
         version = known.version if known else 0
         status = await asyncio.wait_for(agent.poll.remote(self.term, version, wait_s), wait_s + POLL_S)
         self.heard(index, status)
-        if status.version != version and wait_s > SHORTEST_S:  # the node's other ranks will change too, and one answer can cover all
+        # The node's other ranks will change too, and one answer can cover all.
+        if status.version != version and wait_s > SHORTEST_S:
             await asyncio.sleep(wait_s / 8)
 
     async def _replace_agent(self, index: int) -> None:

@@ -29,7 +29,8 @@ class PickledArgument(Generic[T]):
     """An argument that is pickled once for many calls. The actor gets the value itself."""
 
     def __init__(self, value: T) -> None:
-        self.value, self._data = value, pickle.dumps(value)
+        self.value = value
+        self._data = pickle.dumps(value)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return pickle.loads, (self._data,)

@@ -35,7 +35,8 @@ from workers.system.background import BoundedExecutor
 
 STALL_S = 60.0  # storage that accepts no data for this long hangs
 PROGRESS_CHECK_S = 0.5  # interval of progress checks
-ABANDON_S, DISCARD_S = 5.0, 10.0
+ABANDON_S = 5.0
+DISCARD_S = 10.0
 
 
 class OrderBroadcaster(Protocol):
@@ -76,7 +77,10 @@ class CheckpointCommitter:
 
     async def save(self, task: SaveCheckpoint) -> None:
         """Save a checkpoint and report the result. Report a second one if storage commits it after the timeout."""
-        started, spec, step, generation = self.now(), self.spec, task.step, task.generation
+        started = self.now()
+        spec = self.spec
+        step = task.step
+        generation = task.generation
         commit = _PendingCommit(lambda: self.leading == generation)
         try:
             if self._tidying is not None:  # it may remove the folder that this save writes
@@ -136,7 +140,8 @@ class CheckpointCommitter:
     async def _shares(self, task: SaveCheckpoint) -> list[NodeShare]:
         """Let all nodes write their shares. After STALL_S without progress, abandon them and raise TimeoutError or _AgentSilent."""
         work = asyncio.ensure_future(self.call(WriteShare(task.step, task.generation, task.repairs, task.is_base), without=task.absent))
-        last, moved_at = None, time.monotonic()
+        last = None
+        moved_at = time.monotonic()
         while not work.done():
             await asyncio.wait({work}, timeout=PROGRESS_CHECK_S)
             progress = self.progress()
@@ -144,7 +149,8 @@ class CheckpointCommitter:
                 await self._abandon(task, work)
                 raise WriteAbandonedError(f"generation {task.generation} ended before the commit")
             if progress != last:
-                last, moved_at = progress, time.monotonic()
+                last = progress
+                moved_at = time.monotonic()
             elif not work.done() and time.monotonic() - moved_at > STALL_S:
                 if not await self._abandon(task, work):
                     raise _AgentSilentError

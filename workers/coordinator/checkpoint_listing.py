@@ -60,8 +60,10 @@ class CatalogReader:
     refused: str | None = None
     run_ended: RunEnded | None = None
     _swept_generation: int | None = None  # the base checkpoints before it were removed
-    _marks: dict[int | Rollback, Future[None]] = field(default_factory=dict)  # the writes, by kept step or rollback
-    _last_steps: dict[int, Future[LastStep | None]] = field(default_factory=dict)  # the newest read, by generation
+    # The writes, by kept step or rollback.
+    _marks: dict[int | Rollback, Future[None]] = field(default_factory=dict)
+    # The newest read, by generation.
+    _last_steps: dict[int, Future[LastStep | None]] = field(default_factory=dict)
 
     @property
     def last_step(self) -> LastStep | None:
@@ -75,7 +77,8 @@ class CatalogReader:
         if group.stage not in USED_IN:
             self.found = self.problem = None
         if group.stage in (CoordinatorState.TRAINING, CoordinatorState.CLOSING) and group.generation.number != self._swept_generation:
-            self._swept_generation = group.generation.number  # if this fails, the next generation tries again
+            # If this fails, the next generation tries again.
+            self._swept_generation = group.generation.number
             start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, group.generation.number)
         if needs_last_step(group) and group.generation.number not in self._last_steps:
             before = (self.spec.attempt, group.generation.number)
@@ -96,7 +99,11 @@ class CatalogReader:
 
     async def read(self, asked_at: float) -> None:
         """List the checkpoints. Errors are kept in ``problem`` and ``refused``."""
-        found, past, refused, problem, run_ended = None, -1, None, None, None
+        found = None
+        past = -1
+        refused = None
+        problem = None
+        run_ended = None
         try:
             spec = replace(self.spec, owns_folder=self.group().spec.owns_folder)
             listed = await run_in_thread(read_catalog, spec, self.group().generation.number, self.group().protection, limit_s=READ_S)
@@ -110,11 +117,15 @@ class CatalogReader:
             problem = f"{self.spec.storage_url} did not respond within {READ_S:.0f} s"
         except Exception as error:
             problem = str(error) if isinstance(error, StateError) else f"{type(error).__name__}: {error}"
-            if self.group().storage_is_untried and self.spec.origin is None:  # else the error may come from the origin's storage
+            # Else the error may come from the origin's storage.
+            if self.group().storage_is_untried and self.spec.origin is None:
                 refused = explain_refusal(self.spec.storage_url, error)
         group = self.group()
         if group.stage is CoordinatorState.LOCATING and group.since == asked_at:
-            self.found, self.refused, self.problem, self.run_ended = found, refused, problem, run_ended
+            self.found = found
+            self.refused = refused
+            self.problem = problem
+            self.run_ended = run_ended
             self.past_generation = max(self.past_generation, past)
 
     async def leave_outcome(self) -> None:
@@ -122,7 +133,8 @@ class CatalogReader:
         group = self.group()
         if group.result.outcome not in FINAL_OUTCOMES:
             return
-        spec, sheet = self.spec, build_timesheet(group, group.time_account.until)
+        spec = self.spec
+        sheet = build_timesheet(group, group.time_account.until)
         ended = RunEnded(
             spec.job_id,
             spec.attempt,
@@ -154,7 +166,8 @@ def read_catalog(spec: GroupSpec, generation: int, protection: ProtectionState |
     whole = any(c.problem is None for c in found)
     if whole or not has_ever_committed(spec.storage_url):
         remove_uncommitted(spec.storage_url, spec.attempt, max(generation, past))
-        found = [c for c in found if c.manifest or whole]  # next to complete ones, they are reported as skipped
+        # Next to complete ones, they are reported as skipped.
+        found = [c for c in found if c.manifest or whole]
     require_mounted(spec.storage_url, is_claimed=True)  # it may have gone during the listing
     abandons = (protection or ProtectionState()).abandons
     if spec.origin is not None and all(c.abandoned or abandons(c.step, c.attempt, c.generation) for c in found):
@@ -198,7 +211,8 @@ def _refuse_planted(origin: Origin, storage_url: str) -> None:
     folder = local_path(storage_url)
     if folder is None or origin.is_of_other_project:
         return
-    if planted := explain_planted(folder):
+    planted = explain_planted(folder)
+    if planted:
         raise Fenced(f"cannot start from {origin.source}: {planted}; submit a new job with another storage")
 
 

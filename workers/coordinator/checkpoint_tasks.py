@@ -46,7 +46,8 @@ from workers.policy.model.checkpoint_actions import (
 from workers.system.background import BoundedExecutor
 
 MIN_BYTES_PER_S = 10e6  # slowest accepted speed of reading back, per node
-ShareVerifier = Callable[[VerifyShare], Awaitable[CheckpointProblem | None]]  # sends the order to one agent
+# Sends the order to one agent.
+ShareVerifier = Callable[[VerifyShare], Awaitable[CheckpointProblem | None]]
 
 
 NAMING_S = 10.0
@@ -65,7 +66,10 @@ class CheckpointTasks:
         now: Callable[[], float],
         changed: Callable[[], None],
     ) -> None:
-        self._spec, self._call, self._each, self._changed = spec, call, each, changed
+        self._spec = spec
+        self._call = call
+        self._each = each
+        self._changed = changed
         self.committer = CheckpointCommitter(spec, call, progress, self._report, now)
         self._calls = self.committer.calls
         self._results: list[TaskResult] = []
@@ -78,7 +82,8 @@ class CheckpointTasks:
 
     def results(self) -> tuple[TaskResult, ...]:
         """Return the results since the last call."""
-        new, self._results = tuple(self._results), []
+        new = tuple(self._results)
+        self._results = []
         return new
 
     def start(self, task: CheckpointTask) -> None:
@@ -133,7 +138,8 @@ class CheckpointTasks:
 
     async def _prune(self, urls: tuple[str, ...]) -> CheckpointsPruned:
         """Remove checkpoints, then the frozen files that only they needed. Continue after errors, but stop at a timeout."""
-        gone, stuck = [], []
+        gone = []
+        stuck = []
         for url in urls:
             try:
                 if await self._calls.make(remove_checkpoint, url, limit_s=STALL_S):
@@ -183,7 +189,8 @@ async def read_back_checkpoint(url: str, readers: Sequence[ShareVerifier], calls
         shares.setdefault(file.node % len(readers), []).append(file)
     asked = (_ask(readers[node], VerifyShare(url, tuple(share))) for node, share in shares.items())
     answers = await asyncio.gather(*asked, return_exceptions=True)
-    if problems := [answer for answer in answers if isinstance(answer, CheckpointProblem)]:
+    problems = [answer for answer in answers if isinstance(answer, CheckpointProblem)]
+    if problems:
         return min(problems, key=lambda problem: problem.why is not RestoreRejection.DAMAGED)
     for share, answer in zip(shares.values(), answers, strict=True):
         if answer is not None and (problem := await calls.make(verify_checkpoint, url, share, limit_s=_limit_s(share))):

@@ -30,7 +30,8 @@ from workers.policy.snapshots.copy_holders import correct_safe_steps
 KEEPERS = 8
 RANKS_PER_SECOND = 256  # in reports to the server, on average
 TIME_ACCOUNT_S = 60.0  # between saves, if only steps and account change
-TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
+# To find all agents of a group that has run; without a coordinator, agents end themselves.
+TAKE_OVER_S = 10.0
 FIND_S = 60.0  # the same for a new group, or while an agent may know a newer state
 
 FollowsState = (
@@ -41,7 +42,8 @@ FollowsState = (
 def _find_newest_state(found: Collection[FollowResponse], keepers: int) -> tuple[SavedGroup | None, bool]:
     """Return the newest state, and whether an order may have followed from a newer one."""
     kept = max((one.state for one in found if one.state is not None), key=lambda state: state.stamp, default=None)
-    if kept and len(kept.group.members) > keepers:  # a spare gets no stamps, so it cannot tell whether it is still a keeper
+    # A spare gets no stamps, so it cannot tell whether it is still a keeper.
+    if kept and len(kept.group.members) > keepers:
         witnesses = {one.status.index for one in found if one.stamp > (0, 0)}
         if witnesses.isdisjoint(kept.group.spec.active_indexes):
             return kept, True
@@ -58,7 +60,8 @@ def takeover_timeout_s(found: Collection[FollowResponse], missing: Collection[in
 
 def _with_progress_of(saved: Group, group: Group) -> Group:
     """Return the group with the saved values of what changes too often to save each change."""
-    later, saved_later = group.protection.later_stage, saved.protection.later_stage
+    later = group.protection.later_stage
+    saved_later = saved.protection.later_stage
     if later and saved_later:
         group = group.with_protection(later_stage=replace(later, step=saved_later.step))
     progress = replace(saved.progress, reports_steps=group.progress.reports_steps)
@@ -75,12 +78,16 @@ class CoordinatorCore:
 
     def __init__(self, spec: GroupSpec, fence: int, now: float, keepers: int = KEEPERS) -> None:
         self.group = replace(new_group(spec, now), fence=fence)
-        self.term, self.sequence, self.version = 0, 0, 1
+        self.term = 0
+        self.sequence = 0
+        self.version = 1
         self.end_request: EndRequest | None = None
         self.grant: Grant | None = None
-        self.revision = spec.revision  # not saved, so that the server sends the secrets to each successor
+        # Not saved, so that the server sends the secrets to each successor.
+        self.revision = spec.revision
         self.keepers: dict[int, str | None] = {}  # index -> incarnation
-        self._fence, self._most_keepers = fence, keepers
+        self._fence = fence
+        self._most_keepers = keepers
         self._saved: Group | None = None
         self._takeover_generation: int | None = None
         self._ranks_reported: tuple[tuple[GroupPhase, int] | None, float] = None, now
@@ -91,7 +98,8 @@ class CoordinatorCore:
         kept, outdated = _find_newest_state(found, self._most_keepers)
         self._takeover_generation = kept.group.generation.number if kept else None
         known = max((term for one in found for term in (one.term, one.stamp[0])), default=0)
-        self.term = max(known + 1, int(now))  # the clock keeps terms growing even if no agent remembers them
+        # The clock keeps terms growing even if no agent remembers them.
+        self.term = max(known + 1, int(now))
         group = kept.group if kept else self.group
         group = group.with_log(next_seq=self.term * TERM_NUMBERS)
         now = max(now, kept.at) if kept else now
@@ -110,7 +118,8 @@ class CoordinatorCore:
         decision = decide_group(before, replace(seen, end=self.end_request, grant=self.grant, fence=self._fence), now)
         group = self.group = decision.group
         self.version += group != before
-        keepers, saved = self._choose_keepers((*seen.agents, *seen.others)), self._saved
+        keepers = self._choose_keepers((*seen.agents, *seen.others))
+        saved = self._saved
         if (
             saved is not None
             and keepers == self.keepers
@@ -118,7 +127,8 @@ class CoordinatorCore:
             and _with_progress_of(saved, _strip_for_saving(group)) == saved
         ):
             return decision, False
-        self._saved, self.keepers = _strip_for_saving(group), keepers
+        self._saved = _strip_for_saving(group)
+        self.keepers = keepers
         self.sequence += 1
         return decision, True
 

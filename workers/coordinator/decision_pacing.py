@@ -7,7 +7,8 @@ import contextlib
 
 FREE_S = 0.002  # a decision that takes less CPU time needs no rest
 # Rests after a decision, in times its CPU time.
-BEFORE_CHANGES, BEFORE_HEARTBEATS = 3, 20
+BEFORE_CHANGES = 3
+BEFORE_HEARTBEATS = 20
 LONGEST_REST_S = 2.0
 
 

@@ -7,7 +7,9 @@ import argparse  # noqa: F401
 import gc
 
 from fsspec import config
-from ray._common.usage import usage_lib  # noqa: F401, Ray imports this and argparse when a worker connects
+
+# Ray imports this and argparse when a worker connects.
+from ray._common.usage import usage_lib  # noqa: F401
 from ray._private.worker import global_worker
 
 import workers.coordinator.actor  # noqa: F401

@@ -25,8 +25,10 @@ class ShutdownWatch:
 
     def __init__(self, clock: SteadyClock) -> None:
         self.found: dict[str, NodeShutdown] = {}
-        self._clock, self._calls = clock, BoundedExecutor(4)
-        self._head = ray.get_runtime_context().get_node_id() if ray.is_initialized() else None  # coordinators run there
+        self._clock = clock
+        self._calls = BoundedExecutor(4)
+        # Coordinators run there.
+        self._head = ray.get_runtime_context().get_node_id() if ray.is_initialized() else None
 
     async def read(self, group: Group) -> None:
         if self._head is None:

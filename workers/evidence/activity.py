@@ -18,14 +18,18 @@ from workers.contract.agent_messages import KernelWait
 BUSY_SHARE = 0.02  # of one core; idle background threads of frameworks use less
 BUSY_BYTES = 64 << 10  # through system calls; heartbeats need less
 SLICE_NS = 500_000  # a thread with work runs at least this long each time it is scheduled
-POLLS_PER_S = 150  # each gloo group has a thread that wakes 100 times a second, also when there is nothing to do
+# Each gloo group has a thread that wakes 100 times a second, also when there is nothing to do.
+POLLS_PER_S = 150
 
-MACHINE_KB_PER_S = 1024  # above this rate of disk and network traffic, the machine may be serving the file that a rank waits for
+# Above this rate of disk and network traffic, the machine may be serving the file that a rank waits
+# for.
+MACHINE_KB_PER_S = 1024
 
 # What each system call waits for: (numbers on x86_64, numbers on aarch64).
 _CALLS = {
-    # flock, fcntl, open, openat, openat2, close, stat, fstat, lstat, newfstatat, statx, statfs, access, faccessat, getdents, getdents64
-    # fsync, fdatasync, sync, syncfs, msync, ftruncate, fallocate, rename, renameat2, unlink, unlinkat, mkdir, mkdirat
+    # flock, fcntl, open, openat, openat2, close, stat, fstat, lstat, newfstatat, statx, statfs,
+    # access, faccessat, getdents, getdents64 fsync, fdatasync, sync, syncfs, msync, ftruncate,
+    # fallocate, rename, renameat2, unlink, unlinkat, mkdir, mkdirat
     KernelWait.FILE: (
         (73, 72, 2, 257, 437, 3, 4, 5, 6, 262, 332, 137, 21, 269, 78, 217, 74, 75, 162, 306, 26, 77, 285, 82, 316, 87, 263, 83, 258),
         (32, 25, 56, 437, 57, 80, 79, 291, 43, 48, 61, 82, 83, 81, 267, 227, 46, 47, 276, 35, 34),
@@ -35,10 +39,12 @@ _CALLS = {
 }
 _ARM = platform.machine() == "aarch64"
 _KINDS = {number: kind for kind, numbers in _CALLS.items() for number in numbers[_ARM]}
-# read, write, pread64, pwrite64, readv, writev, preadv, pwritev: what they wait for depends on the file
+# read, write, pread64, pwrite64, readv, writev, preadv, pwritev: what they wait for depends on the
+# file
 _TRANSFERS = ((0, 1, 17, 18, 19, 20, 295, 296), (63, 64, 67, 68, 65, 66, 69, 70))[_ARM]
 FUTEX_PRIVATE = 128  # FUTEX_PRIVATE_FLAG of futex(2): the lock is not shared with other processes
-_FUTEX, _PPOLL = (202, 98)[_ARM], (271, 73)[_ARM]
+_FUTEX = (202, 98)[_ARM]
+_PPOLL = (271, 73)[_ARM]
 
 
 @dataclass(frozen=True)
@@ -124,7 +130,8 @@ def _kernel_wait(pid: int, tid: int) -> KernelWait:
             return KernelWait.SOMETHING
         if int(number) == _FUTEX:
             return _futex(int(arguments[1], 16), has_limit=int(arguments[3], 16) != 0)
-        if int(number) == _PPOLL and not any(int(a, 16) for a in arguments[1:3]):  # libc's pause() on machines without that system call
+        # Libc's pause() on machines without that system call.
+        if int(number) == _PPOLL and not any(int(a, 16) for a in arguments[1:3]):
             return KernelWait.SIGNAL
         if int(number) in _TRANSFERS:
             return _descriptor(pid, int(arguments[0], 16))
@@ -136,7 +143,8 @@ def _kernel_wait(pid: int, tid: int) -> KernelWait:
 def _futex(operation: int, has_limit: bool) -> KernelWait:
     if has_limit:
         return KernelWait.SOMETHING
-    return KernelWait.LOCK if operation & FUTEX_PRIVATE else KernelWait.PROCESS  # shared between processes, like multiprocessing.Lock
+    # Shared between processes, like multiprocessing.Lock.
+    return KernelWait.LOCK if operation & FUTEX_PRIVATE else KernelWait.PROCESS
 
 
 def _descriptor(pid: int, number: int) -> KernelWait:

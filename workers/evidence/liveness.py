@@ -18,7 +18,8 @@ from workers.evidence.activity import waits_for_process
 from workers.evidence.out_of_memory import MemoryWatch, find_oom_evidence, watch_memory
 
 SAME_WRITE_S = 1.0  # the counter and the log may show one write in different samples
-LARGE_BYTES = 1 << 20  # between two samples; this much counts without log output, as when a model is saved
+# Between two samples; this much counts without log output, as when a model is saved.
+LARGE_BYTES = 1 << 20
 
 
 SAMPLE_INTERVAL_S = 0.2  # each sample reads several files in /proc
@@ -34,7 +35,8 @@ class OutputWatch:
     counts the bytes that each thread writes: ``wchar`` in proc_pid_io(5). Times are monotonic
     seconds."""
 
-    _last: tuple[int, int, int, object] | None = None  # thread, bytes that it wrote, bytes that its process wrote, state of the log
+    # Thread, bytes that it wrote, bytes that its process wrote, state of the log.
+    _last: tuple[int, int, int, object] | None = None
     _wrote_at: float = -math.inf
     _printed_at: float = -math.inf
 
@@ -44,7 +46,8 @@ class OutputWatch:
             own, everyone = _read_written_bytes(f"/proc/{thread}/task/{thread}/io"), _read_written_bytes(f"/proc/{thread}/io")
         except (OSError, ValueError):  # the thread has ended, or this kernel does not count
             return -math.inf
-        last, self._last = self._last, (thread, own, everyone, printed)
+        last = self._last
+        self._last = (thread, own, everyone, printed)
         if last is None or last[0] != thread:
             return -math.inf
         _, own_before, everyone_before, printed_before = last
@@ -86,12 +89,14 @@ class LivenessTracker:
 
     def show(self, what: object) -> None:
         if what != self.shown:
-            self.shown, self.shown_at = what, time.monotonic()
+            self.shown = what
+            self.shown_at = time.monotonic()
 
     def count(self, batches: int, thread: int) -> None:
         self.thread = thread
         if batches != self.batches:
-            self.batches, self.progress_at = batches, time.monotonic()
+            self.batches = batches
+            self.progress_at = time.monotonic()
 
     def sample(self, pid: int, printed: object, activity: bool) -> None:
         """Call this often while the process runs. ``activity``: also track output and CPU time."""
@@ -107,13 +112,15 @@ class LivenessTracker:
         if not activity:
             return
         if printed != self.printed:
-            self.printed, self.busy_at = printed, now
+            self.printed = printed
+            self.busy_at = now
         if now - self._cpu_at >= 1.0:
             used = cpu_seconds(pid)
             # The time of a child that ended is gone from the sum, so a lower value is a change too.
             if used < self._cpu or used - self._cpu > BUSY_SHARE * (now - self._cpu_at):
                 self.busy_at = now
-            self._cpu, self._cpu_at = used, now
+            self._cpu = used
+            self._cpu_at = now
 
     def oom_killed(self) -> str | None:
         return find_oom_evidence(self.memory)

@@ -26,7 +26,8 @@ class MemoryWatch:
     folder: Path | None
     kills: int
     machine_kills: int
-    membership: bytes = field(default=b"", compare=False)  # /proc/PID/cgroup, from which ``folder`` follows
+    # /proc/PID/cgroup, from which ``folder`` follows.
+    membership: bytes = field(default=b"", compare=False)
 
 
 def watch_memory(pid: int, earlier: MemoryWatch | None) -> MemoryWatch | None:

@@ -38,9 +38,13 @@ from workers.evidence.activity import (
 from workers.policy.diagnosis.collective_waits import is_overdue
 
 STACKS_S = 1.5  # time limit for py-spy
-WATCH_S = 2.0  # observation time; a working thread is scheduled several times in it, even on a busy machine
+# Observation time; a working thread is scheduled several times in it, even on a busy machine.
+WATCH_S = 2.0
 PARALLEL_DUMPS = 16
-DESCRIBE_S, DESCRIBE_DUMPS, DESCRIBE_TRIES = 8.0, 4, 3  # for a user; few at once, because the ranks may need the cores
+# For a user; few at once, because the ranks may need the cores.
+DESCRIBE_S = 8.0
+DESCRIBE_DUMPS = 4
+DESCRIBE_TRIES = 3
 MAX_CHILDREN = 32  # per rank, whose stacks are taken; all are observed
 # Outer frames of every script: ours, and those of the interpreter that runs it.
 _OUTER_FRAMES = (
@@ -57,7 +61,8 @@ _TIMERS = (
 )  # they wrap calls of the script, in any of its threads
 ThreadDumps = list[dict[str, Any]]
 NOT_TAKEN: tuple[ThreadDumps, str] = ([], f"KeepStep takes stacks of the first {MAX_CHILDREN} child processes of a rank only")
-TAKES_LOCK = re.compile(r"\.acquire\(|^\s*(async )?with [\w.\[\]'\"]+( as \w+)?:")  # matched against a line of source code
+# Matched against a line of source code.
+TAKES_LOCK = re.compile(r"\.acquire\(|^\s*(async )?with [\w.\[\]'\"]+( as \w+)?:")
 _RUNTIMES = [row.runtime for row in FRAMEWORKS.values() if row.runtime]
 _ROOT = Path(__file__).parents[2]
 _OURS = tuple(f"{_ROOT / package}{os.sep}" for package in ("keepstep", "workers"))
@@ -80,7 +85,8 @@ class StackCollector:
         taken: tuple[RankStacks, ...] = ()
         with contextlib.suppress(Exception):
             taken = await asyncio.wait_for(asyncio.to_thread(take_stacks, pids, shm), STACKS_S + WATCH_S + 2 * ANSWER_S)
-        self.asked_at, self.stacks = asked_at, taken
+        self.asked_at = asked_at
+        self.stacks = taken
 
 
 def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStacks, ...]:
@@ -106,7 +112,8 @@ def describe_ranks(pids: dict[int, int]) -> dict[int, str]:
 
     Unlike ``take_stacks``, this asks the ranks nothing, so it adds no activity and takes no answer from a check for hangs."""
     trees = {rank: [pid, *list_descendants(pid)[:MAX_CHILDREN]] for rank, pid in pids.items()}
-    own_first, until = [*pids.values(), *(pid for tree in trees.values() for pid in tree[1:])], time.monotonic() + DESCRIBE_S
+    own_first = [*pids.values(), *(pid for tree in trees.values() for pid in tree[1:])]
+    until = time.monotonic() + DESCRIBE_S
     with ThreadPoolExecutor(DESCRIBE_DUMPS) as pool:
         texts = dict(zip(own_first, pool.map(lambda pid: _describe(pid, until), own_first), strict=True))
     described = {}
@@ -162,7 +169,8 @@ def _build_rank_stacks(rank: int, observed: dict[int, _ProcessObservation], answ
 
 
 def _find_pending_collective(answer: dict[str, Any], own: _ProcessObservation) -> CollectiveWait | None:
-    if not (found := answer.get("pending")):
+    found = answer.get("pending")
+    if not found:
         return None
     overdue = found["started"] and is_overdue(answer["still_s"], found["elements"], machine_was_busy(own.before, own.after))
     return CollectiveWait(found["name"], found["group"], found["number"], found["started"], overdue)

@@ -17,9 +17,11 @@ class ScriptCheckpoint:
     path: str  # as the pattern has matched it
     name: str  # where the script writes it
     stored_at: str  # ``name``, unless it is a backup
-    files: dict[str, tuple[int, int]]  # size and time in ns, by what follows the name; "" for a single file
+    # Size and time in ns, by what follows the name; "" for a single file.
+    files: dict[str, tuple[int, int]]
     written_ns: int  # 0: it came with the job's code
-    logs: dict[str, tuple[int, int]] = field(default_factory=dict, compare=False)  # in its folder, but not part of a save
+    # In its folder, but not part of a save.
+    logs: dict[str, tuple[int, int]] = field(default_factory=dict, compare=False)
 
     @property
     def all_files(self) -> dict[str, tuple[int, int]]:

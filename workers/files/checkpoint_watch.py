@@ -43,7 +43,9 @@ class CheckpointWatch:
         sees_all: bool = True,
         other_nodes: OpenFileLists | None = None,
     ) -> None:
-        self.checkpoints, self._keep_gb, self._sees_all = checkpoints, keep_gb, sees_all
+        self.checkpoints = checkpoints
+        self._keep_gb = keep_gb
+        self._sees_all = sees_all
         self.doubtful = choice.checkpoint.fingerprint if choice.checkpoint and choice.is_doubtful else None
         self._seen: dict[str, ScriptCheckpoint] = {}  # the last whole version under each name
         self._seen_at = 0.0
@@ -69,7 +71,8 @@ class CheckpointWatch:
                 return
             newest = found[0]
             if newest.stored_at != newest.name:
-                if self._has_gap_lasted("it is missing", now, FOLDER_SETTLES_S):  # the script has probably deleted it on purpose
+                # The script has probably deleted it on purpose.
+                if self._has_gap_lasted("it is missing", now, FOLDER_SETTLES_S):
                     own.retire_backup(newest)
                 return
             self.doubtful = None
@@ -87,7 +90,8 @@ class CheckpointWatch:
     def _list_open(self, newest: ScriptCheckpoint, writing: OpenInodeLister) -> set[str] | None:
         """Return its files that a rank is writing; None if a rank has died."""
         inodes = {name: info.st_ino for name, info in self.checkpoints.files.walk(newest.name)}
-        if (busy := writing()) is None:
+        busy = writing()
+        if busy is None:
             return None
         names = {name for name, inode in inodes.items() if inode in busy}
         if self._other_nodes:
@@ -95,9 +99,11 @@ class CheckpointWatch:
         return {name.removeprefix(newest.name) for name in names} - newest.logs.keys()
 
     def _follow_save(self, found: Sequence[ScriptCheckpoint], is_open: bool, now: float, tick: TickCallback) -> None:
-        newest, earlier = found[0], self._seen.get(found[0].name)
+        newest = found[0]
+        earlier = self._seen.get(found[0].name)
         if newest != self._newest:
-            self._newest, self._changed_at = newest, now
+            self._newest = newest
+            self._changed_at = now
         if self._saving_since is None:
             self._saving_since = now
         names = {one.name for one in found if one.stored_at == one.name}
@@ -110,7 +116,9 @@ class CheckpointWatch:
         if needs_backup:
             self._back_up(newest, tick)
         self._seen = {name: one for name, one in self._seen.items() if name in names} | {newest.name: newest}
-        self._seen_at, self._saving_since, self._gap = now, None, None
+        self._seen_at = now
+        self._saving_since = None
+        self._gap = None
 
     def _looks_finished(self, newest: ScriptCheckpoint, older: Sequence[ScriptCheckpoint], now: float, tick: TickCallback) -> bool:
         problem, unverified = self.checkpoints.inspect(newest, tick)
@@ -122,14 +130,16 @@ class CheckpointWatch:
     def _has_gap_lasted(self, gap: str, now: float, limit_s: float) -> bool:
         """If it has, no save is under way: the script simply saves less than before."""
         if gap != self._gap:  # a slow save has moved on
-            self._gap, self._gap_since = gap, now
+            self._gap = gap
+            self._gap_since = now
         return now - self._gap_since >= limit_s
 
     def _back_up(self, newest: ScriptCheckpoint, tick: TickCallback) -> None:
         own = self.checkpoints
         if own.record.backup and own.record.backup.fingerprint == newest.fingerprint:
             return
-        if obstacle := self._find_obstacle(newest):
+        obstacle = self._find_obstacle(newest)
+        if obstacle:
             text = f"KeepStep keeps no copy of {own.when}, because {obstacle}. Make sure that a save never replaces your only checkpoint"
             own.say(text, EventReason.RECORD_INCOMPLETE)
             return
@@ -157,14 +167,16 @@ class LogFinder:
     A log has text or TensorBoard's events, stays open or gains lines, and loses no bytes."""
 
     def __init__(self, files: ScriptFiles, logs: Iterable[str]) -> None:
-        self._files, self._logs = files, set(logs)
+        self._files = files
+        self._logs = set(logs)
         self._samples: dict[str, _FileSample] = {}
 
     def update(self, folder: ScriptCheckpoint, open_files: Collection[str], now: float) -> tuple[str, ...]:
         """Return all logs so far, by what follows the folder's name. Raises OSError."""
         for file, facts in folder.all_files.items():
             old = self._samples.get(file) or _FileSample((0, 0), b"", now + LOG_S)
-            new, has_grown = old, False
+            new = old
+            has_grown = False
             if facts != old.facts:
                 tail = self._read_tail(folder.name + file, facts[0])
                 is_appended = tail is not None and self._read_tail(folder.name + file, old.facts[0]) == old.tail

@@ -23,7 +23,8 @@ def find_named_places(files: ScriptFiles, texts: Iterable[str]) -> set[str]:
     work = files.home / "work"
     in_work = {".", *os.listdir(work)}
     paths = [word.rpartition("=")[2].strip("'\"") for text in texts for word in (text, *text.split())]
-    given, start_ns = set(paths), files.read_start_ns(OUTSIDE)
+    given = set(paths)
+    start_ns = files.read_start_ns(OUTSIDE)
     places: set[str] = set()
     searched: set[str] = set()
     for path in paths:  # grows with each file that is searched
@@ -34,7 +35,8 @@ def find_named_places(files: ScriptFiles, texts: Iterable[str]) -> set[str]:
                 continue
             if is_below(name, OUTSIDE) and path.startswith("/") and (stat.S_ISDIR(info.st_mode) or info.st_ctime_ns > start_ns):
                 places.add(name)
-            if is_below(name, OUTSIDE) and path not in given:  # a file of the system would lead to ever more places
+            # A file of the system would lead to ever more places.
+            if is_below(name, OUTSIDE) and path not in given:
                 continue
             if stat.S_ISREG(info.st_mode) and info.st_size <= MAX_TEXT_BYTES and name not in searched and len(searched) < MAX_TEXTS:
                 searched.add(name)

@@ -21,10 +21,12 @@ from workers.files.script_files import BACKUP, KEPT, SCRIPT_TOPS
 from workers.storage.folders import RemoteFolder, open_folder
 from workers.system.memory_budget import MemoryBudget
 
-FOLDER, DATA = "files", "data"
+FOLDER = "files"
+DATA = "data"
 TOPS = (*SCRIPT_TOPS, KEPT, BACKUP)
 INDEX_BYTES = 256 << 20
-FileGeneration = tuple[int, int]  # (attempt, generation): an attempt may repeat numbers that the server never learned of
+# (attempt, generation): an attempt may repeat numbers that the server never learned of.
+FileGeneration = tuple[int, int]
 NEVER = (0, -1)
 
 

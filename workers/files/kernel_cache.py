@@ -21,9 +21,11 @@ from workers.storage.folders import CHUNK, LocalFolder, open_folder
 
 FOLDER = "kernels"  # in the job's storage, with an archive for each position in the lineup
 MAX_BYTES = 2 << 30  # a script with ever new shapes must not fill the storage
-NATIVE = (".so", ".o", ".gch", ".pch")  # a compiler writes these in place, for its own CPU. PyTorch builds a missing one again
+# A compiler writes these in place, for its own CPU. PyTorch builds a missing one again.
+NATIVE = (".so", ".o", ".gch", ".pch")
 _TOP = "torchinductor_"
-_STAYS = ("/locks/", "/precompiled_headers/", "/.", "/tmp.")  # headers are huge, and the last two are unfinished files
+# Headers are huge, and the last two are unfinished files.
+_STAYS = ("/locks/", "/precompiled_headers/", "/.", "/tmp.")
 
 
 def scan_kernel_cache(tmp: Path) -> dict[str, stat_result]:
@@ -64,7 +66,8 @@ def fetch_kernels(tmp: Path, storage_url: str, name: str) -> None:
             old_tmp, machine = json.loads(archive.comment)
             native_runs = machine == _machine()
             archive.extractall(fresh, [path for path in archive.namelist() if native_runs or not path.endswith(NATIVE)])
-        for group in Path(fresh).rglob("__grp__*"):  # Triton lists the files of a kernel with absolute paths
+        # Triton lists the files of a kernel with absolute paths.
+        for group in Path(fresh).rglob("__grp__*"):
             group.write_text(group.read_text().replace(f'"{old_tmp}/', f'"{tmp}/'))
         for top in Path(fresh).glob(f"{_TOP}*"):
             top.rename(tmp / top.name)

@@ -39,7 +39,8 @@ from workers.storage.folders import LocalFolder
 STATE = "mirror.json"
 INCOMING = "incoming"  # a file on its way from storage
 INPUTS = "work/inputs"  # each node makes its own links there
-OpenInodeLister = Callable[[], Collection[int] | None]  # returns the inodes that are open for writing; None: copy nothing now
+# Returns the inodes that are open for writing; None: copy nothing now.
+OpenInodeLister = Callable[[], Collection[int] | None]
 
 
 @dataclass
@@ -47,9 +48,12 @@ class _MirrorState:
     name: str = field(default_factory=lambda: f"{uuid.uuid4().hex}.json")  # of this node's index
     generation: FileGeneration = NEVER  # the newest one that began here
     index: MirrorIndex = field(default_factory=MirrorIndex)
-    stamps: dict[str, tuple[int, int, int]] = field(default_factory=dict)  # of the files here that came from the bundle or storage has
-    versions: dict[str, FileVersion] = field(default_factory=dict)  # that these files have in storage
-    doubtful: dict[str, tuple[int, int, int]] = field(default_factory=dict)  # stamps of files whose writer may have been killed
+    # Of the files here that came from the bundle or storage has.
+    stamps: dict[str, tuple[int, int, int]] = field(default_factory=dict)
+    # That these files have in storage.
+    versions: dict[str, FileVersion] = field(default_factory=dict)
+    # Stamps of files whose writer may have been killed.
+    doubtful: dict[str, tuple[int, int, int]] = field(default_factory=dict)
 
 
 _STATE = TypeAdapter(_MirrorState)
@@ -59,7 +63,9 @@ class FileMirror:
     """All methods block, and raise the errors of disk and storage. ``say`` gets warnings for the user."""
 
     def __init__(self, home: Path, storage_url: str, say: Callable[[str], None]) -> None:
-        self._root, self._url, self._say = LocalFolder(home, home), storage_url, say
+        self._root = LocalFolder(home, home)
+        self._url = storage_url
+        self._say = say
 
     @property
     def is_new(self) -> bool:
@@ -69,8 +75,10 @@ class FileMirror:
     def begin(self, generation: FileGeneration, tick: TickCallback) -> None:
         """Bring the folders up to date before ``generation`` starts. Raises StateError too."""
         with self._locked() as state:
-            if state.generation < generation:  # else another agent on this machine was faster, and its ranks may run
-                self._push(state, state.generation, tick, tuple, killed=True)  # what an agent left when it died
+            # Else another agent on this machine was faster, and its ranks may run.
+            if state.generation < generation:
+                # What an agent left when it died.
+                self._push(state, state.generation, tick, tuple, killed=True)
                 self._pull(state, tick, (*SCRIPT_TOPS, BACKUP))
                 state.generation = generation
                 self._save(state)
@@ -99,9 +107,11 @@ class FileMirror:
     def _export_file(self, path: str, info: os.stat_result) -> FileVersion:
         version = self._upload(path, info, NEVER, whole=True, tick=lambda: None)
         for home in (self._root.url, os.path.realpath(self._root.url)):
-            if version.link and is_below(version.link, home):  # on a node, the job's folder has another path
+            # On a node, the job's folder has another path.
+            if version.link and is_below(version.link, home):
                 version = replace(version, link=os.path.relpath(version.link, Path(home, path).parent))
-        return replace(version, written_ns=info.st_mtime_ns)  # after `chown -R`, ctimes would put checkpoints in any order
+        # After `chown -R`, ctimes would put checkpoints in any order.
+        return replace(version, written_ns=info.st_mtime_ns)
 
     def _push(
         self, state: _MirrorState, generation: FileGeneration, tick: TickCallback, writing: OpenInodeLister, killed: bool
@@ -114,14 +124,17 @@ class FileMirror:
         if killed:  # saved first, because storage may accept these files only later
             state.doubtful = {path: file_stamp(info) for path, info in changed.items() if path.startswith(SCRIPT_TOPS)}
             self._save(state)
-        new, unfinished = {}, [path for path, info in changed.items() if info.st_ino in busy]
+        new = {}
+        unfinished = [path for path, info in changed.items() if info.st_ino in busy]
         for path in changed.keys() - unfinished:
             try:
                 new[path] = self._upload(path, changed[path], generation, state.doubtful.get(path) != file_stamp(changed[path]), tick)
             except Changed:
                 unfinished.append(path)
-                deleted = set()  # the script may have deleted an old checkpoint in favor of this one
-        new |= dict.fromkeys(deleted, FileVersion(generation, 0))  # its time is unknown, so another node's write in this generation wins
+                # The script may have deleted an old checkpoint in favor of this one.
+                deleted = set()
+        # Its time is unknown, so another node's write in this generation wins.
+        new |= dict.fromkeys(deleted, FileVersion(generation, 0))
         index = MirrorIndex(generation, state.index.versions | new, sorted(unfinished))
         if index != state.index:
             self._commit(state, index, {path: changed.get(path) for path in new})
@@ -152,16 +165,19 @@ class FileMirror:
         indexes = read_indexes(files_folder(self._url))
         latest = find_newest_versions(indexes)
         wanted = {p: version for p, version in latest.items() if version != state.versions.get(p) and any(is_below(p, top) for top in tops)}
-        if cut := [path for path, version in wanted.items() if not version.whole]:
+        cut = [path for path, version in wanted.items() if not version.whole]
+        if cut:
             self._say(
                 f"these files may be incomplete, because ranks were killed while or just after they wrote them: {format_file_names(cut)}"
             )
-        if lost := {p for one in indexes for p in one.unfinished if p not in latest or latest[p].generation <= one.generation}:
+        lost = {p for one in indexes for p in one.unfinished if p not in latest or latest[p].generation <= one.generation}
+        if lost:
             self._say(
                 f"these files are older or missing, because their node was lost while they were being written: {format_file_names(lost)}"
             )
         try:
-            for path in sorted(wanted, key=lambda path: bool(wanted[path].data or wanted[path].link)):  # deletions first
+            # Deletions first.
+            for path in sorted(wanted, key=lambda path: bool(wanted[path].data or wanted[path].link)):
                 tick()
                 _note(state, path, wanted[path], self._restore(path, wanted[path], tick))
         finally:
@@ -177,7 +193,8 @@ class FileMirror:
         folder.make()  # refuses links on the way
         self._receive(path, version, tick)
         tick()
-        if (old := folder.stat(name)) and stat.S_ISDIR(old.st_mode):
+        old = folder.stat(name)
+        if old and stat.S_ISDIR(old.st_mode):
             folder.child(name).remove_all()
         with self._root.entered() as source, folder.entered() as target:
             os.replace(INCOMING, name, src_dir_fd=source, dst_dir_fd=target)
@@ -194,7 +211,8 @@ class FileMirror:
             raise StateError(f"the copy of {path} in {self._url}/{FOLDER}/{DATA}/{version.data} does not match its checksum")
         with self._root.open(INCOMING) as file:
             os.chmod(file.fileno(), version.mode & 0o777 | 0o600)
-            os.utime(file.fileno(), ns=(version.written_ns, version.written_ns))  # scripts choose their newest checkpoint by it
+            # Scripts choose their newest checkpoint by it.
+            os.utime(file.fileno(), ns=(version.written_ns, version.written_ns))
 
     def _remove_empty(self, folder: Path) -> None:
         """An empty folder of a deleted checkpoint would look like a checkpoint."""
@@ -207,11 +225,13 @@ class FileMirror:
     def _scan(self) -> tuple[dict[str, os.stat_result], list[str]]:
         """Return the files to mirror, and the folders that we cannot look into."""
         found = {path: info for top in TOPS for path, info in walk_files(self._root, top) if not is_transient(path)}
-        if closed := [path for path, info in found.items() if stat.S_ISDIR(info.st_mode)]:
+        closed = [path for path, info in found.items() if stat.S_ISDIR(info.st_mode)]
+        if closed:
             self._say(
                 f"these folders stay on their node, because they are mount points, unreadable or too deep: {format_file_names(closed)}"
             )
-        if odd := [path for path in found if not is_plain_path(path)]:
+        odd = [path for path in found if not is_plain_path(path)]
+        if odd:
             self._say(
                 "these files stay on their node, because their names have a backslash or invalid UTF-8: "
                 f"{format_file_names(map(repr, odd))}"
@@ -233,7 +253,8 @@ class FileMirror:
             yield _STATE.validate_json(b"".join(self._root.read(STATE)))
 
     def _save(self, state: _MirrorState) -> None:
-        self._root.write(STATE, [_STATE.dump_json(state)], make_folder=False)  # the job's end may have removed the folder
+        # The job's end may have removed the folder.
+        self._root.write(STATE, [_STATE.dump_json(state)], make_folder=False)
 
 
 def _note(state: _MirrorState, path: str, version: FileVersion, info: os.stat_result | None) -> None:

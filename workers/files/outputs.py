@@ -50,7 +50,8 @@ class BadOutputError(Exception):
 class OutputListing:
     """What a node has of one output. Paths are as the script sees them."""
 
-    files: dict[str, tuple[str, os.stat_result]] = field(default_factory=dict)  # by path: the real one in the job's folder, and its facts
+    # By path: the real one in the job's folder, and its facts.
+    files: dict[str, tuple[str, os.stat_result]] = field(default_factory=dict)
     left_out: list[str] = field(default_factory=list)
     has_links: bool = False
 
@@ -63,7 +64,8 @@ def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallba
             raise BadOutputError(
                 f"outputs.{name}: {spec.outputs[name]} is missing, empty, or not a file. Write it there, or correct the path"
             )
-    outputs, owner = open_folder(spec.storage_url).child(FOLDER), FolderOwner(spec.job_id, spec.attempt, generation)
+    outputs = open_folder(spec.storage_url).child(FOLDER)
+    owner = FolderOwner(spec.job_id, spec.attempt, generation)
     for name, output in found.items():
         check_ownership(spec.storage_url, owner)
         tick()  # if storage has stalled, a later try may have stored it all
@@ -88,7 +90,8 @@ def list_outputs(spec: GroupSpec, home: Path) -> dict[str, OutputListing]:
 
 def _list_output(files: ScriptFiles, name: str, top: str) -> OutputListing:
     output = OutputListing()
-    pending: list[tuple[str, tuple[str, ...]]] = [(top, ())]  # a path, and the links that lead to it
+    # A path, and the links that lead to it.
+    pending: list[tuple[str, tuple[str, ...]]] = [(top, ())]
     room = MAX_FILES
     while pending:
         path, links = pending.pop()

@@ -37,7 +37,8 @@ MAX_FILES = 2000
 MAX_SEARCHED = 100_000  # files below one folder
 MAX_SEARCHED_OUTSIDE = 5000  # such a folder may be a dataset
 QUICK_BYTES = 16 << 20  # even a fast recovery waits for these
-SMALL_BYTES = 1 << 20  # up to this size, the newest file is copied first, because it is most likely a log
+# Up to this size, the newest file is copied first, because it is most likely a log.
+SMALL_BYTES = 1 << 20
 TAIL_BYTES = 1 << 20  # compared while ranks run, because a log changes all the time
 EventCallback = Callable[[str, EventReason], None]
 
@@ -65,9 +66,13 @@ class OverwriteGuard:
         say: EventCallback,
         is_routine: Callable[[str], bool] = lambda name: False,
     ) -> None:
-        self._files, self._generation, self._keep_gb, self._say = files, generation, keep_gb, say
+        self._files = files
+        self._generation = generation
+        self._keep_gb = keep_gb
+        self._say = say
         self._top = f"{HELD}/{generation}"
-        self._is_routine, self._began_ns = is_routine, time.time_ns()
+        self._is_routine = is_routine
+        self._began_ns = time.time_ns()
         self.has_copies = False
         self.places: set[str] = set()  # outside the job's folder, and searched to their end
 
@@ -168,7 +173,8 @@ class OverwriteGuard:
 
     def _copy(self, name: str, info: os.stat_result, earlier: os.stat_result | None, tick: TickCallback) -> None:
         if is_below(name, OUTSIDE) and not info.st_mode & (stat.S_IRGRP | stat.S_IROTH):
-            raise PermissionError(f"{format_file_name(name)} is private")  # the whole project could download the copy
+            # The whole project could download the copy.
+            raise PermissionError(f"{format_file_name(name)} is private")
         if earlier and not self._has_survived(name, earlier, tick, thorough=True):
             self._keep([name])
         with self._files.creating(f"{self._top}/{name}") as temporary:

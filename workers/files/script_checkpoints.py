@@ -45,7 +45,8 @@ class _ResumeRecord:
     backup: ScriptCheckpoint | None = None
     settled: str | None = None  # a fingerprint
     has_started: bool = False  # a retry needs its parent no more
-    foreign: tuple[str, ...] = ()  # fingerprints of the torn ones outside that were there before the job
+    # Fingerprints of the torn ones outside that were there before the job.
+    foreign: tuple[str, ...] = ()
     suspect: ScriptCheckpoint | None = None
     logs: tuple[str, ...] = ()
 
@@ -57,7 +58,8 @@ _RECORD = TypeAdapter(_ResumeRecord)
 class ResumeChoice:
     checkpoint: ScriptCheckpoint | None = None
     fallback: ScriptCheckpoint | None = None  # the one before, if ``checkpoint`` is doubtful
-    torn: list[tuple[ScriptCheckpoint, str]] = field(default_factory=list)  # the newer ones, each with the reason
+    # The newer ones, each with the reason.
+    torn: list[tuple[ScriptCheckpoint, str]] = field(default_factory=list)
 
     @property
     def is_doubtful(self) -> bool:
@@ -68,7 +70,9 @@ class ScriptCheckpoints:
     """The matches of the pattern ``when`` in one job. All methods block, and raise OSError."""
 
     def __init__(self, files: ScriptFiles, when: str, say: EventCallback) -> None:
-        self.files, self.when, self.say = files, when, say
+        self.files = files
+        self.when = when
+        self.say = say
         self._base = files.home / ("saved" if when.startswith(SAVED_PREFIX) else "work")
         self.record = _ResumeRecord(when)
         with contextlib.suppress(FileNotFoundError, ValueError, StateError):
@@ -83,7 +87,8 @@ class ScriptCheckpoints:
 
     def format_path(self, checkpoint: ScriptCheckpoint) -> str:
         """Return the value of ``{newest}``."""
-        if self.files.resolve(self._base / checkpoint.path) != checkpoint.name:  # a link that leads to a torn one by now
+        # A link that leads to a torn one by now.
+        if self.files.resolve(self._base / checkpoint.path) != checkpoint.name:
             return str(self.files.home / format_file_name(checkpoint.name))
         return str(self._base / checkpoint.path) if self.when.startswith(SAVED_PREFIX) else checkpoint.path
 
@@ -216,7 +221,8 @@ class ScriptCheckpoints:
 
     def return_suspect(self, tick: TickCallback) -> None:
         """Put the suspect back, unless the script has saved since. Call it while no rank runs."""
-        if (suspect := self.record.suspect) is None:
+        suspect = self.record.suspect
+        if suspect is None:
             return
         matches = list(self._list_matches(tick))
         names = (suspect.name, suspect.stored_at)  # the job can write the record

@@ -21,9 +21,12 @@ SCRIPT_TOPS = ("work", "saved")
 KEPT = "kept"  # what restarts have replaced, for the user
 BACKUP = "backup"  # the last whole copy of the script's own checkpoint
 OUTSIDE = "outside"
-UNPACKED = ".unpacked"  # an empty file that is newer than the job's code, and older than all that the job writes
-STARTED = f"{BACKUP}/started"  # the same from the job's first node, if each node unpacks the code itself
-OLDEST_CODE = ".oldest-code"  # only in a copy of the storage: an empty file with the mtime of the first file of the code
+# An empty file that is newer than the job's code, and older than all that the job writes.
+UNPACKED = ".unpacked"
+# The same from the job's first node, if each node unpacks the code itself.
+STARTED = f"{BACKUP}/started"
+# Only in a copy of the storage: an empty file with the mtime of the first file of the code.
+OLDEST_CODE = ".oldest-code"
 DISK_SHARE = 0.25  # of the free space, so that our copies never fill the disk
 GB = 1 << 30
 
@@ -78,7 +81,8 @@ class ScriptFiles:
         with self.open(name) as file:
             while file.tell() < size:
                 tick()
-                if not (chunk := file.read(min(size - file.tell(), CHUNK))):
+                chunk = file.read(min(size - file.tell(), CHUNK))
+                if not chunk:
                     raise Changed(f"{name} shrank while it was copied")
                 yield chunk
 
@@ -136,7 +140,8 @@ class ScriptFiles:
     def mark_code_in(self, copy: ScriptFiles) -> None:
         """Let a copy of this folder, which has kept the mtimes, tell the job's code from what the job wrote."""
         is_written = self.make_written_test()
-        if times := [info.st_mtime_ns for _, info in self.walk("work") if not is_written(info)]:
+        times = [info.st_mtime_ns for _, info in self.walk("work") if not is_written(info)]
+        if times:
             copy.remove(OLDEST_CODE)
             copy.write(OLDEST_CODE, [], min(times), durable=False)
 

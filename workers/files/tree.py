@@ -11,7 +11,8 @@ from typing import TypeVar
 from workers.storage.folders import LocalFolder, RemoteFolder, Untrusted
 from workers.system.memory_budget import MemoryBudget
 
-MAX_DEPTH = 100  # each folder is opened from the top, so the cost grows with the square of the depth
+# Each folder is opened from the top, so the cost grows with the square of the depth.
+MAX_DEPTH = 100
 FolderT = TypeVar("FolderT", bound=LocalFolder | RemoteFolder)
 TickCallback = Callable[[], None]  # called after each piece of work; it raises to cancel the rest
 

@@ -26,7 +26,8 @@ MIN_SHM = 1 * GIB
 MAX_CLOCK_SKEW_S = 2.0
 CONNECT_S = 5.0
 DRIVER_S = 60.0  # without persistence mode, a healthy driver needs seconds for each GPU
-NVIDIA_PCI_ID, DISPLAY_PCI_CLASS = "0x10de", "0x03"
+NVIDIA_PCI_ID = "0x10de"
+DISPLAY_PCI_CLASS = "0x03"
 WITHOUT_GPUS = "or join with --gpus 0"
 
 
@@ -70,7 +71,8 @@ def local_versions() -> dict[str, str]:
 def check_versions(servers: Mapping[str, str]) -> str:
     """Compare with the server's ``local_versions``."""
     own = local_versions()
-    if differing := [name for name in own if own[name] != servers.get(name)]:
+    differing = [name for name in own if own[name] != servers.get(name)]
+    if differing:
         here = " and ".join(f"{name} {own[name]}" for name in differing)
         there = " and ".join(f"{name} {servers.get(name, 'unknown')}" for name in differing)
         raise AdmissionError(f"this machine has {here}, but the server has {there}", f"install {there} on this machine")
@@ -92,7 +94,8 @@ def check_clock(sent_at: float, their_time: float, received_at: float) -> str:
 
 def check_shared_memory() -> str:
     for folder in (SHM, TMP):
-        if (problem := ownership_problem(folder)) is not None:
+        problem = ownership_problem(folder)
+        if problem is not None:
             raise AdmissionError(*problem)
     room = shutil.disk_usage("/dev/shm")
     text = f"/dev/shm has {room.free / GIB:.1f} of {room.total / GIB:.1f} GiB free"
@@ -108,9 +111,11 @@ def check_gpus(offered: int | None = None, sysfs: Path = Path("/sys")) -> str:
     """Check that the driver serves the GPUs. ``offered``: how many the node offers to jobs; None: all that it has."""
     if offered == 0:
         return "no GPU is offered" + (", although the machine has NVIDIA GPUs" if _count_nvidia_cards(sysfs) else "")
-    if vendor := detect_vendor():
+    vendor = detect_vendor()
+    if vendor:
         return check_driver(vendor, offered)
-    if cards := _count_nvidia_cards(sysfs):
+    cards = _count_nvidia_cards(sysfs)
+    if cards:
         remedy = f"install the driver until `nvidia-smi` works, {WITHOUT_GPUS}"
         raise AdmissionError(f"this machine has NVIDIA GPUs ({cards}), but their driver is not loaded", remedy)
     return f"no driver of NVIDIA or AMD, so the offered GPUs ({offered}) are not checked" if offered else "no GPU"
@@ -124,7 +129,8 @@ def check_driver(vendor: GpuVendor, offered: int | None) -> str:
             reading = child.result(DRIVER_S)
     except (OSError, ChildCallError) as error:
         raise AdmissionError(f"the GPU driver does not answer ({error})", remedy) from None
-    if failure := reading["driver"][""]["error"]:
+    failure = reading["driver"][""]["error"]
+    if failure:
         raise AdmissionError(f"the GPU driver does not work (NVML error {failure})", remedy)
     gpus = reading["gpu"]
     broken = [f"GPU {index} ({gpu['error']})" for index, gpu in gpus.items() if gpu.get("error")]

@@ -14,7 +14,8 @@ from workers.health.child_client import ChildCallError, ProbeProcess
 from workers.health.rules import HealthConfig
 from workers.network.tcp_ports import PortBlock
 
-SOLO_CHECKS = ("launch", "matrix", "memory", "disk", "shared_memory", "storage", "gpu")  # functions in checks/suite.py
+# Functions in checks/suite.py.
+SOLO_CHECKS = ("launch", "matrix", "memory", "disk", "shared_memory", "storage", "gpu")
 CHECKS = (*SOLO_CHECKS, "all_reduce", "network")
 LOOPBACK = "127.0.0.1"
 # If one rank could not take part, the errors of the others prove nothing.
@@ -32,7 +33,8 @@ class Rendezvous:
 
 def negotiate_rendezvous(first: Rendezvous, second: Rendezvous) -> Rendezvous:
     """Return how two nodes meet, given their offers. They use as many GPUs as both can, because each GPU may have its own network card."""
-    return replace(first, gpus=min(first.gpus, second.gpus) if first.host != second.host else 0)  # NCCL refuses two ranks on one GPU
+    # NCCL refuses two ranks on one GPU.
+    return replace(first, gpus=min(first.gpus, second.gpus) if first.host != second.host else 0)
 
 
 def combine_rank_results(ranks: Sequence[CheckResult]) -> CheckResult:
@@ -59,7 +61,10 @@ class CheckRunner:
         killed: dict[str, ProbeProcess] | None = None,
     ) -> None:
         self._killed = {} if killed is None else killed
-        self._config, self._storage, self._gpus, self._failing = config, storage, gpus, failing
+        self._config = config
+        self._storage = storage
+        self._gpus = gpus
+        self._failing = failing
         vendor = detect_vendor() or NVIDIA
         self._env = {vendor.visible: ",".join(gpus) or vendor.none_visible, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
@@ -67,7 +72,8 @@ class CheckRunner:
         results = self._solo(self._config.load_seconds if level is CheckLevel.LOAD else 0.0)
         if level is CheckLevel.QUICK and len(self._gpus) < 2:
             return tuple(results)
-        block, size = PortBlock(LOOPBACK), max(2, len(self._gpus))
+        block = PortBlock(LOOPBACK)
+        size = max(2, len(self._gpus))
         block.free()
         rendezvous = Rendezvous(LOOPBACK, block.port, size if len(self._gpus) > 1 else 0)
         return (*results, self._all_reduce("all_reduce", rendezvous, range(size), size, LOOPBACK))
@@ -80,10 +86,12 @@ class CheckRunner:
         return self._all_reduce("network", rendezvous, range(node * each, (node + 1) * each), 2 * each, address)
 
     def _solo(self, load_s: float) -> list[CheckResult]:
-        results, child = [], None
+        results = []
+        child = None
         with ExitStack() as children:
             for name in SOLO_CHECKS:
-                if stuck := self._stuck(name):
+                stuck = self._stuck(name)
+                if stuck:
                     results.append(stuck)
                     continue
                 try:
@@ -101,9 +109,11 @@ class CheckRunner:
         """Run ``ranks`` of an all-reduce with ``size`` ranks. ``address``: at which the others reach them."""
         if find_spec("torch") is None:
             return CheckResult(name, CheckStatus.SKIPPED, "PyTorch is not installed")
-        if stuck := self._stuck(name):
+        stuck = self._stuck(name)
+        if stuck:
             return stuck
-        began, limit_s = time.monotonic(), self._config.check_timeout_seconds
+        began = time.monotonic()
+        limit_s = self._config.check_timeout_seconds
         with ExitStack() as stack:
             try:
                 children = [stack.enter_context(closing(ProbeProcess(self._env))) for _ in ranks]

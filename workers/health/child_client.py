@@ -45,7 +45,8 @@ class ProbeProcess:
 
     def result(self, wait_s: float) -> Any:
         """Return the result of the call. Raises CallFailed, ChildProcessError, or TimeoutError, after which you may ask again."""
-        deadline, readable = time.monotonic() + wait_s, select.poll()
+        deadline = time.monotonic() + wait_s
+        readable = select.poll()
         readable.register(self._answers, select.POLLIN)
         while not self._received.endswith(b"\n"):
             if not readable.poll(max(0.0, deadline - time.monotonic()) * 1000):
@@ -55,7 +56,8 @@ class ProbeProcess:
                 self.close()
                 raise ChildProcessError(f"its process ended with exit code {self._process.returncode}")
             self._received += data
-        answer, self._received = json.loads(self._received), b""
+        answer = json.loads(self._received)
+        self._received = b""
         if "error" in answer:
             raise ChildCallError(answer["error"])
         return answer["result"]
@@ -82,7 +84,8 @@ class IsolatedProbe:
         self._child: ProbeProcess | None = None
         self._killed: ProbeProcess | None = None
         self._asked_at: float | None = None  # monotonic; None: no call is open
-        self.status: dict[str, Any] = {}  # failures and timeouts in a row, and the last error; empty before the first outcome
+        # Failures and timeouts in a row, and the last error; empty before the first outcome.
+        self.status: dict[str, Any] = {}
 
     def read(self, wait_s: float, function: str, *arguments: Any) -> ProbeReading:
         """Return a new reading; empty if there is none within ``wait_s`` seconds."""
@@ -101,12 +104,14 @@ class IsolatedProbe:
         except (OSError, ChildCallError) as error:
             self._failed(str(error), timeouts=0)
             return {}
-        self._asked_at, self.status = None, {"failures": 0, "timeouts": 0, "error": ""}
+        self._asked_at = None
+        self.status = {"failures": 0, "timeouts": 0, "error": ""}
         return reading
 
     def _ask(self, function: str, arguments: tuple[Any, ...]) -> None:
         self._asked_at = time.monotonic()
-        if self._killed is None or not self._killed.alive:  # otherwise processes that hang in the kernel would pile up
+        # Otherwise processes that hang in the kernel would pile up.
+        if self._killed is None or not self._killed.alive:
             self._child = self._child or ProbeProcess()
             self._child.send(function, *arguments)
 

@@ -55,7 +55,8 @@ def _rule_problems(name: str, rule: Rule) -> Iterator[str]:
         yield "name: must be one word like GpuHot, with at most 63 letters and digits"
     yield from _out_of_range(rule, RULE_RANGES)
     yield from _describe_unknown("signal", [rule.signal], SIGNALS)
-    if (kinds := SIGNALS.get(rule.signal)) is None:
+    kinds = SIGNALS.get(rule.signal)
+    if kinds is None:
         return
     for field, tests in (("when", rule.when), ("stays_while", rule.stays_while or {})):
         yield from _describe_unknown(field, tests, kinds)
@@ -92,7 +93,8 @@ def load_recording(path: Path) -> Recording:
     except (OSError, ValueError, RecursionError, yaml.YAMLError) as error:
         raise HealthFileError(f"{path} cannot be read: {' '.join(str(error).split())}") from None
     frames: list[Frame] = _parse_content(path, list[Frame], content or [])
-    if problems := [f"{number}.{problem}" for number, frame in enumerate(frames) for problem in _frame_problems(frame)]:
+    problems = [f"{number}.{problem}" for number, frame in enumerate(frames) for problem in _frame_problems(frame)]
+    if problems:
         raise _build_file_error(path, problems)
     return Recording(f"{info.st_mtime_ns}.{info.st_size}", tuple(sorted(frames, key=lambda frame: frame.at)))
 

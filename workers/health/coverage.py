@@ -12,7 +12,8 @@ def list_unavailable_checks(reading: ProbeReading, has_torch: bool) -> tuple[str
     probes = {probe["name"]: probe for probe in reading.get("probe", {}).values()}
     log = probes.get("kernel", {})
     found = {what: probes[name]["error"] for name, what in WATCHED_BY.items() if probes.get(name, {}).get("failures")}
-    if error := _driver_error(reading):
+    error = _driver_error(reading)
+    if error:
         found["GPUs"] = f"NVML error {error}"
     if log.get("error"):
         unreadable = f"cannot read /dev/kmsg ({log['error']})"

@@ -27,7 +27,8 @@ def inventory() -> dict[str, Any]:
     if torch.distributed.is_available() and torch.distributed.is_nccl_available():
         versions["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
     found = {"versions": versions, "variable": vendor.visible, "gpus": None, "error": ""}
-    if (kind := torch.accelerator.current_accelerator()) is None:
+    kind = torch.accelerator.current_accelerator()
+    if kind is None:
         return found
     try:
         return found | {"gpus": _gpus(torch.get_device_module(kind))}
@@ -42,12 +43,14 @@ def _gpus(module: Any) -> list[dict[str, Any]]:
     from workers.health.probes.nvml import read_gpus
 
     reading = read_gpus(release=True)
-    known, idle = {gpu.get("uuid") for gpu in reading.get("gpu", {}).values() if not gpu.get("mig")}, idle_gpus(reading, "", reserved=True)
+    known = {gpu.get("uuid") for gpu in reading.get("gpu", {}).values() if not gpu.get("mig")}
+    idle = idle_gpus(reading, "", reserved=True)
     module.init()  # without a GPU, it raises the reason
     gpus = []
     for index in range(module.device_count()):
         properties = module.get_device_properties(index)
-        if (uuid := f"GPU-{getattr(properties, 'uuid', '')}") in known:
+        uuid = f"GPU-{getattr(properties, 'uuid', '')}"
+        if uuid in known:
             in_use = uuid not in idle
         else:  # only without NVML, because this question itself takes memory on the GPU
             free, total = module.mem_get_info(index)

@@ -65,18 +65,20 @@ class NodeMonitor:
 
     def __init__(self, config: HealthConfig, storage: str, memory: str = "", warm: WarmPolicy | None = None) -> None:
         """``warm``: the frameworks to keep warm; None outside of Ray, and on a node that runs no jobs."""
-        self._warming, self._tending = (
-            None if warm is None else WarmLauncherManager(node_folder(), warm.frameworks, warm.ahead),
-            BoundedExecutor(1),
-        )
-        self._config, self._storage, self._memory = config, storage, load_monitor_state(memory)
+        self._warming = None if warm is None else WarmLauncherManager(node_folder(), warm.frameworks, warm.ahead)
+        self._tending = BoundedExecutor(1)
+        self._config = config
+        self._storage = storage
+        self._memory = load_monitor_state(memory)
         self._real = RealDevice(config.probe_timeout_seconds, storage)
         self._has_torch = find_spec("torch") is not None
         self._spot = SpotWatcher(config.cloud, config.metadata_url)
         self._recorded: RecordedDevice | None = None
         self._failing_checks: tuple[str, ...] = ()
         self._killed: dict[str, ProbeProcess] = {}
-        self._numbers, self._lock, self._checking = itertools.count(), threading.Lock(), threading.Lock()
+        self._numbers = itertools.count()
+        self._lock = threading.Lock()
+        self._checking = threading.Lock()
 
     def poll(self, now: float, clock_offset_s: float | None = None, recording: Recording | None = None) -> Answer:
         """Read the node, and its recorded device if it has one. Takes a few seconds at most."""
@@ -87,7 +89,8 @@ class NodeMonitor:
             self._memory = replace(self._memory, real=tracking.apply_poll(state, poll, rules))
             self._play(recording, now)
             if self._warming is not None:
-                with suppress(TimeoutError, RuntimeError):  # the last call still runs, or no thread is left
+                # The last call still runs, or no thread is left.
+                with suppress(TimeoutError, RuntimeError):
                     self._tending.begin(self._warming.tend, _usage(self._real.latest), awaits_repair)
             return self._answer(now)
 
@@ -100,12 +103,14 @@ class NodeMonitor:
             self._recorded = self._recorded or RecordedDevice(self._config.probe_timeout_seconds)
             current = play_back_until(recording, now - self._memory.playing_since)
             state = tracking.apply_poll(self._memory.recorded, self._recorded.poll(now, current), self._config.rules)
-            self._memory, self._failing_checks = replace(self._memory, recorded=state), current.failing_checks
+            self._memory = replace(self._memory, recorded=state)
+            self._failing_checks = current.failing_checks
 
     def _stop_playing(self) -> None:
         if self._recorded is not None:
             self._recorded.close()
-        self._recorded, self._failing_checks = None, ()
+        self._recorded = None
+        self._failing_checks = ()
 
     def clear(self, now: float, condition_type: str | None) -> Answer:
         with self._lock:
@@ -116,7 +121,8 @@ class NodeMonitor:
             return self._answer(now, polled=False)
 
     def _answer(self, now: float, polled: bool = True) -> Answer:
-        memory, rules = self._memory, self._config.rules
+        memory = self._memory
+        rules = self._config.rules
         devices = [device for device in (self._real, self._recorded) if device is not None]
         doubt = any(tracking.has_pending_fault(state, rules) for state in (memory.real, memory.recorded))
         settled = polled and not doubt and all(device.complete for device in devices)
@@ -191,7 +197,8 @@ class WarmLauncherManager:
     asks. ``latest``: what ``tend`` saw last."""
 
     def __init__(self, folder: Path, wanted: Sequence[str], ahead: bool = True) -> None:
-        self._folder, self._wanted = folder, wanted
+        self._folder = folder
+        self._wanted = wanted
         self._launchers = {name: WarmLauncher(folder, name) for name in wanted if ahead}
         self._retry_at: dict[str, float] = {}
         self.latest: tuple[WarmUsage, ...] = ()
@@ -218,6 +225,7 @@ class WarmLauncherManager:
         possible = [name for name in self._wanted if name not in self._retry_at and find_spec(str(FRAMEWORKS[name].module))]
         possible = [name for name in possible if self._launchers[name].unusable is None]
         has_jobs = any(any(root.glob("job-*")) for root in (SHM, *list_user_folders(SHM)))
-        if (name := choose_framework_to_warm(possible, ready, has_jobs, cpu_percent, memory_percent)) is not None:
+        name = choose_framework_to_warm(possible, ready, has_jobs, cpu_percent, memory_percent)
+        if name is not None:
             self._retry_at[name] = now + RETRY_S
             self._launchers[name].start()

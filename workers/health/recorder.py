@@ -17,14 +17,16 @@ from workers.health.tracking import KernelLogLine
 def record_device(config: HealthConfig, seconds: float) -> Iterator[dict[str, Any]]:
     """Yield a frame for each poll that finds a change. Polls at least until every probe has had its chance."""
     before: dict[str, Any] = {"hanging_probes": []}
-    began, at = time.monotonic(), 0.0
+    began = time.monotonic()
+    at = 0.0
     with closing(RealDevice(config.probe_timeout_seconds)) as device:
         while True:
             poll = device.poll(time.time())
             lines = [line for line in poll.lines or () if _matters(line, config)]
             yield from ({"at": round(at - line.age_s, 1), "kernel": [line.text]} for line in lines)
             now = before | _as_frame(device.latest)
-            if changes := make_merge_patch(before, now):
+            changes = make_merge_patch(before, now)
+            if changes:
                 yield {"at": round(at, 1), **changes}
             if at >= seconds and device.complete:
                 return

@@ -34,12 +34,15 @@ SIGNALS = {
     "kernel": _values(texts="line"),
 }
 EVENTS = ("xid", "kernel")  # these happen; all other signals are polled
-PROBES = {"host": ("host", "link"), "disks": ("disk",), "gpus": ("driver", "gpu")}  # probe: the signals that it reads
+# Probe: the signals that it reads.
+PROBES = {"host": ("host", "link"), "disks": ("disk",), "gpus": ("driver", "gpu")}
 COUNTERS = ("errors", "outages", "ecc_uncorrected", "pcie_replays")  # each gives <name>_per_minute
 # A node is compared with the most that it ever had, because no constant fits all hardware.
 SHORTFALLS = {"gpus": "gpus_missing", "nvlinks": "nvlinks_missing", "pcie_lanes": "pcie_lanes_missing", "up": "went_down"}
-HARDWARE_SLOWDOWN = 0x08 | 0x40 | 0x80  # NVML's bits for slowdown, heat and power brake; idling and the power cap are normal
-# Anchored, because users choose the process names in other lines. The comma proves that the code is complete.
+# NVML's bits for slowdown, heat and power brake; idling and the power cap are normal.
+HARDWARE_SLOWDOWN = 0x08 | 0x40 | 0x80
+# Anchored, because users choose the process names in other lines. The comma proves that the code is
+# complete.
 _XID = re.compile(r"NVRM: Xid \((?:PCI:)?([0-9a-fA-F]{4}:[0-9a-fA-F]{2}:[0-9a-fA-F]{2})[^)]*\): (\d{1,9}),")
 
 
@@ -90,7 +93,8 @@ def with_rates(signal: HealthSignal, before: HealthSignal, seconds: float) -> He
 
 def with_shortfalls(signals: Sequence[HealthSignal], inventory: Mapping[str, float]) -> tuple[list[HealthSignal], dict[str, float]]:
     """Add what each signal lacks compared with the inventory. Return the signals and the updated inventory."""
-    most, compared = dict(inventory), []
+    most = dict(inventory)
+    compared = []
     for signal in signals:
         values = dict(signal.values)
         for name in SHORTFALLS.keys() & values.keys():

@@ -17,7 +17,8 @@ from workers.health.signals import EVENTS, ProbeReading
 
 GOOD_POLLS = 3  # in a row, to end a condition
 BURST_S = 180.0  # lines that follow each other sooner count as one event
-OLD_LINE_S = 300.0  # when we first see a log, older lines are history: the fault may be repaired by now
+# When we first see a log, older lines are history: the fault may be repaired by now.
+OLD_LINE_S = 300.0
 EVIDENCE_CHARS = 300
 BLOCKING = (HealthAction.CORDON, HealthAction.DRAIN)
 SEVERITIES = {HealthAction.RECORD: Severity.INFO, HealthAction.WARN: Severity.WARNING} | dict.fromkeys(BLOCKING, Severity.CRITICAL)
@@ -65,10 +66,14 @@ class HealthState:
     slots: tuple[str, ...] = ()
     inventory: dict[str, float] = field(default_factory=dict)
     onsets: dict[ConditionKey, ConditionOnset] = field(default_factory=dict)
-    events: dict[ConditionKey, tuple[float, ...]] = field(default_factory=dict)  # times within the rule's window
-    from_nvml: dict[str, float] = field(default_factory=dict)  # by GPU and XID: the uptime of its last event
-    streaks: dict[ConditionKey, int] = field(default_factory=dict)  # polls in a row that speak for beginning or ending a condition
-    previous: dict[ConditionKey, tuple[HealthSignal, float]] = field(default_factory=dict)  # by signal and subject, with the uptime then
+    # Times within the rule's window.
+    events: dict[ConditionKey, tuple[float, ...]] = field(default_factory=dict)
+    # By GPU and XID: the uptime of its last event.
+    from_nvml: dict[str, float] = field(default_factory=dict)
+    # Polls in a row that speak for beginning or ending a condition.
+    streaks: dict[ConditionKey, int] = field(default_factory=dict)
+    # By signal and subject, with the uptime then.
+    previous: dict[ConditionKey, tuple[HealthSignal, float]] = field(default_factory=dict)
 
 
 def apply_poll(state: HealthState, poll: HealthPoll, rules: HealthRules) -> HealthState:
@@ -77,7 +82,8 @@ def apply_poll(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Heal
         state = _apply_reboot(state, poll.boot_id, rules)
     state, polled = _derive(state, poll)
     state = _follow_log(state, poll, rules)
-    onsets, streaks = {key: found for key, found in state.onsets.items() if key[0] in rules}, dict(state.streaks)
+    onsets = {key: found for key, found in state.onsets.items() if key[0] in rules}
+    streaks = dict(state.streaks)
     for name, rule in rules.items():
         held = [subject for kind, subject in onsets if kind == name]
         if rule.signal in poll.reading:
@@ -86,7 +92,8 @@ def apply_poll(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Heal
                 key = (name, subject)
                 found, streaks[key] = _step(rule, onsets.pop(key, None), streaks.get(key, 0), seen.get(subject), poll)
                 onsets |= {key: found} if found else {}
-        elif rule.signal in poll.unreadable or (rule.signal == "gpu" and "driver" in poll.reading):  # or NVML answered with an error
+        elif rule.signal in poll.unreadable or (rule.signal == "gpu" and "driver" in poll.reading):
+            # Or NVML answered with an error.
             streaks = {key: polls for key, polls in streaks.items() if key[0] != name}
             onsets |= {(name, subject): replace(onsets[name, subject], unknown=rule.latch == "no") for subject in held}
     return replace(state, onsets=onsets, streaks={key: polls for key, polls in streaks.items() if polls})
@@ -96,7 +103,8 @@ def _apply_reboot(state: HealthState, boot_id: str, rules: HealthRules) -> Healt
     """End what a reboot cures. Polled conditions stay until their signals are good."""
     kept = {name for name, rule in rules.items() if rule.latch != "until_reboot"}
     onsets = {key: found for key, found in state.onsets.items() if key[0] in kept}
-    last_line = -1 if state.boot_id else None  # on a node that we know, every line of the new boot is news
+    # On a node that we know, every line of the new boot is news.
+    last_line = -1 if state.boot_id else None
     return HealthState(
         boot_id, last_line, state.slots, state.inventory, onsets, {key: at for key, at in state.events.items() if key[0] in kept}
     )
@@ -105,7 +113,8 @@ def _apply_reboot(state: HealthState, boot_id: str, rules: HealthRules) -> Healt
 def _derive(state: HealthState, poll: HealthPoll) -> tuple[HealthState, list[HealthSignal]]:
     """Return the polled signals, with the values that depend on earlier polls."""
     state = renumber_gpus(state, signals.gpu_slots(state.slots, poll.reading))
-    previous, rated = dict(state.previous), []
+    previous = dict(state.previous)
+    rated = []
     for signal in signals.extract_signals(poll.reading, state.slots):
         before, uptime_s = previous.get((signal.name, signal.subject), (None, 0.0))
         rated.append(signal if before is None else signals.with_rates(signal, before, poll.uptime_s - uptime_s))
@@ -160,7 +169,9 @@ def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Hea
     """Count new lines of the kernel log, and end conditions whose lines have left their window."""
     windows = {name: rule.window_seconds for name, rule in rules.items()}
     events = {key: tuple(at for at in times if poll.now - at < windows.get(key[0], 0)) for key, times in state.events.items()}
-    onsets, last_line, lines = dict(state.onsets), state.last_line, poll.lines or ()
+    onsets = dict(state.onsets)
+    last_line = state.last_line
+    lines = poll.lines or ()
     if last_line is None and poll.lines is not None:
         last_line = max((line.number for line in lines if line.age_s > OLD_LINE_S), default=-1)
     unread = (line for line in lines if last_line is not None and line.number > last_line)

@@ -60,7 +60,8 @@ class LauncherLink:
     """``on_report`` gets each report, ``on_exit`` the launcher's exit code."""
 
     def __init__(self, on_report: Callable[[LauncherReport], None], on_exit: Callable[[int], None]) -> None:
-        self._on_report, self._on_exit = on_report, on_exit
+        self._on_report = on_report
+        self._on_exit = on_exit
         self._socket: socket.socket | None = None
         self._unsent = deque[tuple[bytes, tuple[int, ...]]]()  # orders with their file descriptors
         self._closed = asyncio.Event()
@@ -101,7 +102,8 @@ class LauncherLink:
             self.not_warm = self.process.not_warm
         except WarmStartError as reason:
             self.not_warm = str(reason)
-            with contextlib.suppress(OSError):  # counts as an exit; the next start is cold and raises it
+            # Counts as an exit; the next start is cold and raises it.
+            with contextlib.suppress(OSError):
                 self.process = _start_cold(warm.runtime, theirs, request)
 
     def send(self, order: LauncherOrder, fds: tuple[int, ...] = ()) -> None:
@@ -109,7 +111,8 @@ class LauncherLink:
         if self._socket is None:
             raise ConnectionError("the launcher has exited")
         message = encode_message(order)
-        if self._unsent or not self._send(message, fds):  # the socket is full: many large orders while it forks the first rank
+        # The socket is full: many large orders while it forks the first rank.
+        if self._unsent or not self._send(message, fds):
             if not self._unsent:
                 asyncio.get_running_loop().add_writer(self._socket.fileno(), self._send_more)
             self._unsent.append((message, tuple(map(os.dup, fds))))

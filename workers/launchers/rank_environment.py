@@ -24,7 +24,8 @@ from workers.storage.folders import local_path
 from workers.system.processes import CLUSTER_MARK, MARK
 from workers.system.unix_users import JOBS_HOME
 
-# With Ray's variables, a script's ray.init() would join our cluster. The others are Ray's defaults for workers, not the user's choice.
+# With Ray's variables, a script's ray.init() would join our cluster. The others are Ray's defaults
+# for workers, not the user's choice.
 _REMOVED_PREFIXES = ("RAY_", "PYTHONBREAKPOINT", "OMP_NUM_THREADS", "KEEPSTEP_")
 # With these, a process could write a rank's snapshots and status, or take its place in the group.
 _RANK_ONLY = frozenset(
@@ -53,7 +54,8 @@ def node_environment(base: Mapping[str, str], runtime: PreparedRuntime = NODE_RU
         env["HOME"] = base[JOBS_HOME]
     env["PYTHONUNBUFFERED"] = "1"  # the log shows what a rank printed just before a crash
     env["PYTHONFAULTHANDLER"] = "1"  # and the Python stack when a signal such as SIGSEGV ends it
-    env.setdefault("PYTHONHASHSEED", "0")  # so that a set of strings has the same order on every node and after every restart
+    # So that a set of strings has the same order on every node and after every restart.
+    env.setdefault("PYTHONHASHSEED", "0")
     env = NUMBERING | env
     for row in FRAMEWORKS.values():
         env.update(row.environment)
@@ -76,10 +78,12 @@ def launcher_environment(
     env = node_environment(base, runtime)
     env["OMP_NUM_THREADS"] = str(max(1, int(spec.resources.cpus_per_node) // spec.resources.processes_per_node))
     env["TMPDIR"] = tmp  # we remove what killed processes leave there
-    if interface is not None:  # by default, gloo uses the address of the host name, which other hosts may not reach
+    # By default, gloo uses the address of the host name, which other hosts may not reach.
+    if interface is not None:
         env.setdefault("GLOO_SOCKET_IFNAME", interface)
     if interface is not None and not nccl_file:
-        env.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")  # "=": this interface only, not all with that prefix
+        # "=": this interface only, not all with that prefix.
+        env.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
     env.update(assigned_gpus(spec.resources.gpus_per_node, base))
     env.update(encode_gpu_assignment(spec.resources.gpus_per_node, env))
     env.update(confine_variables(spec.env, spec.resources.gpus_per_node, base))
@@ -101,7 +105,8 @@ def rank_environment(
     rank = position * spec.resources.processes_per_node + local_rank
     config = _rank_config(spec, rank, local_rank, order, shm, staged)
     env = config.variables() | {"KEEPSTEP_NODE_RANK": str(position), "KEEPSTEP_CHECKPOINT_DIR": saved}
-    # GPUs tune their kernels together, and may deadlock if only some nodes find a function in the cache.
+    # GPUs tune their kernels together, and may deadlock if only some nodes find a function in the
+    # cache.
     if local_path(spec.storage_url) or not spec.resources.gpus_per_node or spec.resources.nodes == 1:
         env["KEEPSTEP_CACHE_DIR"] = os.path.join(os.path.dirname(saved), "cache")
     torchrun = {name: env[f"KEEPSTEP_{name}"] for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK")}
@@ -109,7 +114,8 @@ def rank_environment(
     env[TORCHRUN_VARIABLE] = json.dumps(torchrun)
     if find_strategy(spec.framework, spec.strategy).always_distributed or spec.world_size > 1 or spec.resources.nodes > len(spec.nodes):
         env |= torchrun | _accelerate_variables(spec)
-    if peer_variables := find_strategy(spec.framework, spec.strategy).peer_variables:
+    peer_variables = find_strategy(spec.framework, spec.strategy).peer_variables
+    if peer_variables:
         env |= peer_variables(order.peers, rank, spec.roles)
     return env
 
@@ -126,9 +132,13 @@ def exec_environment(of_rank: Mapping[str, str]) -> dict[str, str]:
 
 
 def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder, shm: str, staged: str | None) -> RankConfig:
-    per_node, role, restore = spec.resources.processes_per_node, spec.role_of(rank), order.restore
-    size = spec.processes if is_serving_role(role) else spec.world_size  # training ranks do not count the serving ones
-    every, snapshot_every = spec.checkpoint.every_steps, spec.checkpoint.snapshot_every_steps
+    per_node = spec.resources.processes_per_node
+    role = spec.role_of(rank)
+    restore = order.restore
+    # Training ranks do not count the serving ones.
+    size = spec.processes if is_serving_role(role) else spec.world_size
+    every = spec.checkpoint.every_steps
+    snapshot_every = spec.checkpoint.snapshot_every_steps
     folders = _source_folders(spec, restore.step)
     restore_from = RestoreConfig(restore.step, str(restore.source), staged, restore.world_size, folders, restore.newest_step)
     return RankConfig(
@@ -193,5 +203,6 @@ def _accelerate_variables(spec: GroupSpec) -> dict[str, str]:
     """Without GPUs, accelerate and the Trainer need a variable, or else each rank trains alone."""
     if spec.resources.gpus_per_node:
         return {}
-    default = "false" if spec.env.get("DS_ACCELERATOR") == "cpu" else "true"  # "true" turns DeepSpeed off
+    # "true" turns DeepSpeed off.
+    default = "false" if spec.env.get("DS_ACCELERATOR") == "cpu" else "true"
     return {"ACCELERATE_USE_CPU": spec.env.get("ACCELERATE_USE_CPU", default)}

@@ -79,11 +79,13 @@ def _survey(folder: Path) -> Iterator[tuple[psutil.Process, WarmLauncherState, t
     ours = [folder, *(root / folder.name for root in in_containers)]
     owners = dict.fromkeys(ours, os.geteuid()) | {root / folder.name: uid for root, uid in list_user_folders(TMP).items()}
     for parent, uid in owners.items():
-        running, abandoned = [], []
+        running = []
+        abandoned = []
         with contextlib.suppress(OSError), file_rights_of(None if parent in ours else FileUser(uid, uid)), os.scandir(parent) as entries:
             for home in sorted(home for home in map(Path, islice(entries, MOST_FOLDERS)) if framework_of_home(home) in BASES):
                 with contextlib.suppress(OSError, psutil.Error):
-                    if (process := find_process(home, uid)) is not None:
+                    process = find_process(home, uid)
+                    if process is not None:
                         running.append((process, _read_state(home, process), _read_libraries(home)))
                     elif _is_abandoned(home):
                         abandoned.append(home)

@@ -63,9 +63,12 @@ from workers.system.unix_users import user_folder
 
 IMPORT_S = 60.0  # no job waits for a base launcher that has imported for longer
 IMPORT_POLL_S = 0.02
-FORK_S = 30.0  # it first checks thousands of files, which is slow on network storage but never slower than importing them
+# It first checks thousands of files, which is slow on network storage but never slower than
+# importing them.
+FORK_S = 30.0
 REAP_S = 5.0
-MOST_ALIKE = 8  # warm launchers of one project, runtime and set of GPUs; a new job may have to ask each
+# Warm launchers of one project, runtime and set of GPUs; a new job may have to ask each.
+MOST_ALIKE = 8
 FAILURES = (OSError, psutil.Error, subprocess.SubprocessError)
 
 
@@ -99,7 +102,9 @@ class ForkedLauncher:
     """A job's launcher that is not our child. It has the methods of ``subprocess.Popen`` that an agent needs."""
 
     def __init__(self, process: psutil.Process, reaper: socket.socket) -> None:
-        self.pid, self._process, self._reaper = process.pid, process, reaper
+        self.pid = process.pid
+        self._process = process
+        self._reaper = reaper
         self.not_warm: str | None = None  # why the framework had to be imported for this job
         self._code: int | None = None
 
@@ -136,8 +141,10 @@ class WarmLauncher:
     def __init__(
         self, folder: Path, framework: str, runtime: PreparedRuntime = NODE_RUNTIME, cgroups: LauncherCgroups | None = None
     ) -> None:
-        self._cgroups, self._framework = cgroups, framework
-        self.runtime, self._folder = runtime, folder
+        self._cgroups = cgroups
+        self._framework = framework
+        self.runtime = runtime
+        self._folder = folder
         self.home = folder / (framework if runtime == NODE_RUNTIME else f"{framework}-{runtime.key}")
 
     def process(self) -> psutil.Process | None:
@@ -210,7 +217,8 @@ class WarmLauncher:
 
     async def _import_and_fork(self, own: WarmLauncher, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
         """Let ``own`` import what this one lacks. To wait for that takes hardly longer than our own import, and the next job profits."""
-        if (mismatch := find_refusal_reason(request.env, self._environment())) is None:
+        mismatch = find_refusal_reason(request.env, self._environment())
+        if mismatch is None:
             await self._ensure_started()
             try:
                 return await self._fork_when_ready(link, replace(request, home="" if own.unusable else str(own.home)), IMPORT_S)
@@ -225,7 +233,8 @@ class WarmLauncher:
         except (WarmStartError, *FAILURES):
             if mismatch is not None:
                 raise WarmStartError(mismatch) from None
-            return await self._fork_when_ready(link, request, IMPORT_S)  # it imports the libraries itself, and reports their problems
+            # It imports the libraries itself, and reports their problems.
+            return await self._fork_when_ready(link, request, IMPORT_S)
         launcher.not_warm = mismatch
         return launcher
 
@@ -247,7 +256,8 @@ class WarmLauncher:
 
     async def _end(self) -> None:
         with contextlib.suppress(*FAILURES):
-            if (process := self.process()) is not None:
+            process = self.process()
+            if process is not None:
                 process.kill()
                 for _ in range(int(REAP_S / IMPORT_POLL_S)):
                     if self.process() != process:
@@ -287,7 +297,8 @@ class WarmLauncher:
             launcher = psutil.Process(answer.pid)
             os.utime(self.home)
             for pid in (answer.pid, answer.reaper):
-                copy_parent_settings(pid, with_limits=self.runtime.container is None)  # the engine's options may set others
+                # The engine's options may set others.
+                copy_parent_settings(pid, with_limits=self.runtime.container is None)
                 if self._cgroups is not None:
                     self._cgroups.job.add(pid)
             socket.send_fds(connection, [b"."], [link.fileno()])
@@ -305,7 +316,8 @@ class ContainerLauncher(WarmLauncher):
         container = self.runtime.container
         assert container is not None
         try:
-            mounted = await run_in_thread(_identify_files, container.mounts)  # an older container still sees what has been replaced
+            # An older container still sees what has been replaced.
+            mounted = await run_in_thread(_identify_files, container.mounts)
         except OSError as error:
             raise WarmStartError(f"a folder of its container cannot be used: {error}") from error
         return await super().fork(link, replace(request, env=container.drop_hidden(request.env)), _digest(project, *mounted))
@@ -325,7 +337,8 @@ def warm_launcher_for(spec: GroupSpec, runtime: PreparedRuntime, cgroups: Launch
         return None
     if runtime.container is None:
         return WarmLauncher(node_folder(), base_framework(spec.framework), runtime, cgroups)
-    if str(container_folder(spec.job_id)) not in runtime.container.mounts:  # in a warm-up, or with a Unix user
+    # In a warm-up, or with a Unix user.
+    if str(container_folder(spec.job_id)) not in runtime.container.mounts:
         return None
     return ContainerLauncher(node_folder(), base_framework(spec.framework), runtime, spec.job_id)
 

@@ -52,7 +52,8 @@ class _RankStream:
     last_words: FatalLineBuffer | None
     lock: threading.Lock = field(default_factory=threading.Lock)
     tail: bytearray = field(default_factory=bytearray)
-    queue: deque[tuple[bytes, int, int]] = field(default_factory=deque)  # the arguments of ``LogParts.write``
+    # The arguments of ``LogParts.write``.
+    queue: deque[tuple[bytes, int, int]] = field(default_factory=deque)
     held: int = 0  # bytes queued or being written
     skipped: int = 0  # bytes skipped since the newest entry of the queue
     read: int = 0  # bytes in total

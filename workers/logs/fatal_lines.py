@@ -9,14 +9,17 @@ from keepstep.accelerators.error_texts import ABORTED_BY_GLOO
 from keepstep.accelerators.vendors import VENDORS
 from keepstep.frameworks.registry import LOST_PEER_ABORTS
 
-BEFORE, AFTER = 400, 1000  # bytes kept around a marker
+# Bytes kept around a marker.
+BEFORE = 400
+AFTER = 1000
 LINE_CHARS = 500
 RECENT_S = 60.0  # an older line did not end the rank
 SURVIVED_S = 1.0  # nor did one that a step followed this much later
 _RAISED = b"Error: "
 _LOST_PEER = tuple(text.encode() for text in (ABORTED_BY_GLOO, *LOST_PEER_ABORTS))
 _GPU_ERRORS = (*dict.fromkeys(marker.encode() for vendor in VENDORS for marker in vendor.aborts), _RAISED)
-_EXCEPTION = re.compile(rb"^(?:\[rank\d+\]: )?(?:\w+\.)*[A-Z]\w*Error: ", re.MULTILINE)  # the end of a traceback
+# The end of a traceback.
+_EXCEPTION = re.compile(rb"^(?:\[rank\d+\]: )?(?:\w+\.)*[A-Z]\w*Error: ", re.MULTILINE)
 
 
 class _MarkedLine(NamedTuple):
@@ -39,7 +42,9 @@ class FatalLineBuffer:
         """Take the next piece of output, with its secrets masked."""
         if not data:
             return
-        text, first, offset = self._end + data, max(0, len(self._end) - AFTER), self._size - len(self._end)
+        text = self._end + data
+        first = max(0, len(self._end) - AFTER)
+        offset = self._size - len(self._end)
         for marker in self._markers:
             at = text.rfind(marker, first)
             if at >= 0 and marker is _RAISED:

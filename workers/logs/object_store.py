@@ -34,7 +34,8 @@ class RemoteLogParts:
     """The log at ``name`` in a job's folder. ``write`` and ``close`` work like those of LogParts, but only ``upload`` touches storage."""
 
     def __init__(self, storage_url: str, name: Path) -> None:
-        self._url, self._name = storage_url, name
+        self._url = storage_url
+        self._name = name
         self._lock = threading.Lock()
         self._parts = [_RemoteLogPart(FIRST)]
         self._skipped = 0
@@ -49,7 +50,8 @@ class RemoteLogParts:
                     return
                 if data:
                     self._parts.append(part := _RemoteLogPart(part.number - 1))
-            if data := (gap_mark(self._skipped) if self._skipped else b"") + data:
+            data = (gap_mark(self._skipped) if self._skipped else b"") + data
+            if data:
                 part.times += RECORD.pack(len(part.data), len(data), at)
                 part.data += data
             self._skipped = 0
@@ -64,8 +66,10 @@ class RemoteLogParts:
                 if part.stored == len(part.data):
                     continue
                 data, times = bytes(part.data), bytes(part.times)
-            folder, name = open_folder(self._url).child(str(self._name.parent)), self._name.name
-            folder.write(f"{name}.{part.number}{SUFFIX}", [times])  # first, so a reader that sees the bytes also finds their time
+            folder = open_folder(self._url).child(str(self._name.parent))
+            name = self._name.name
+            # First, so a reader that sees the bytes also finds their time.
+            folder.write(f"{name}.{part.number}{SUFFIX}", [times])
             folder.write(f"{name}.{part.number}", [data])
             if part.stored < 0 and (old := part.number + KEPT_PARTS) <= FIRST:
                 folder.remove(f"{name}.{old}{SUFFIX}")
@@ -80,7 +84,8 @@ class RemoteLogs:
     """All logs of one agent. ``home``: the folder at which their paths start."""
 
     def __init__(self, storage_url: str, home: Path) -> None:
-        self._url, self._home = storage_url, home
+        self._url = storage_url
+        self._home = home
         self._logs: dict[Path, RemoteLogParts] = {}
         self._uploading = threading.Lock()  # an older upload must not overtake a newer one
 

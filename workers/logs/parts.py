@@ -35,7 +35,8 @@ class LogParts:
         self._stored = 0  # bytes in the newest part and its times
         self._dropped = 0  # bytes in parts that were replaced
         self._skipped = 0  # bytes that are missing at the end of the newest part
-        self._mark_bytes = [0, 0]  # sizes of our marks at the start of the older and the newest part
+        # Sizes of our marks at the start of the older and the newest part.
+        self._mark_bytes = [0, 0]
 
     def write(self, data: bytes, skipped: int, at: int) -> None:
         """Append ``data``, printed ``at`` these Unix nanoseconds. ``skipped``: how many bytes before it were lost. If this raises OSError,
@@ -86,7 +87,8 @@ class LogParts:
         if size < MIN_PART_BYTES:
             return False
         self._folder.remove(self._older)
-        self._dropped, self._mark_bytes[0] = self._dropped + size - self._mark_bytes[0], 0
+        self._dropped = self._dropped + size - self._mark_bytes[0]
+        self._mark_bytes[0] = 0
         self._rotate()
         return True
 
@@ -102,7 +104,8 @@ class LogParts:
 
     def close(self) -> None:
         for file in {self._file, self._times} - {-1}:
-            with contextlib.suppress(OSError):  # reports an earlier write error; no further bytes are lost
+            # Reports an earlier write error; no further bytes are lost.
+            with contextlib.suppress(OSError):
                 os.close(file)
         self._file = self._times = -1
 
@@ -112,11 +115,13 @@ class LogParts:
         try:
             os.ftruncate(file, 0)
             dropped = self._dropped
-            if (older_bytes := self._folder.size(self._older)) is not None:
+            older_bytes = self._folder.size(self._older)
+            if older_bytes is not None:
                 dropped += older_bytes - self._mark_bytes[0]
             mark = f"[keepstep: {dropped} bytes dropped here]\n".encode() if dropped else b""
             head = os.write(file, mark)
-            self._folder.remove(self._older + SUFFIX)  # in this order, a part never lies beside the times of another
+            # In this order, a part never lies beside the times of another.
+            self._folder.remove(self._older + SUFFIX)
             self._folder.rename(self._newest, self._older)
             with contextlib.suppress(FileNotFoundError):
                 self._folder.rename(self._newest + SUFFIX, self._older + SUFFIX)
@@ -125,5 +130,7 @@ class LogParts:
             os.close(file)
             raise
         self.close()
-        self._file, self._stored, self._dropped = file, 0, dropped
+        self._file = file
+        self._stored = 0
+        self._dropped = dropped
         self._mark_bytes = [self._mark_bytes[1], head]

@@ -43,7 +43,8 @@ def _cells(state: str) -> list[str]:
     if "\b" not in state and "\x1b" not in state:
         return list(state)
     cells: list[str] = []
-    at, escapes = 0, ""
+    at = 0
+    escapes = ""
     for token in _TOKEN.findall(state):
         if token == "\b":
             at = max(0, at - 1)
@@ -53,7 +54,8 @@ def _cells(state: str) -> list[str]:
             escapes += token
         else:
             cells[at : at + 1] = [escapes + token]
-            at, escapes = at + 1, ""
+            at = at + 1
+            escapes = ""
     if escapes and cells:
         cells[-1] += escapes
     return cells

@@ -29,7 +29,8 @@ class RetentionSchedule:
         """Return whether to check now. ``output``: the bytes that this node's ranks have printed in all."""
         if ranks == self._ranks and output - self._output < CHECK_BYTES:
             return False
-        self._ranks, self._output = ranks, output
+        self._ranks = ranks
+        self._output = output
         return True
 
 
@@ -49,7 +50,8 @@ def remove_old_logs(home: Path, ranks: Sequence[int], generation: int) -> None:
                     new.write(GONE)
                 for other in others:
                     folder.remove(other)
-                folder.rename(f"{log}.new", log)  # a new inode tells readers that the old log is gone
+                # A new inode tells readers that the old log is gone.
+                folder.rename(f"{log}.new", log)
 
 
 def _list_generations(logs: LocalFolder) -> Iterator[tuple[int, LocalFolder]]:

@@ -52,7 +52,8 @@ class SegmentStore:
 
     def __init__(self, storage_url: str, before: tuple[int, int] | None = None, is_last_rank: bool = False) -> None:
         folder = open_folder(storage_url).child("metrics")
-        self._folder, self._before = folder.child("last") if is_last_rank else folder, before
+        self._folder = folder.child("last") if is_last_rank else folder
+        self._before = before
 
     def write(self, attempt: int, generation: int, first_step: int, metrics: Mapping[str, SeriesArray]) -> None:
         """Create or replace a segment. An empty one only removes steps of earlier generations, so it is not needed without them."""
@@ -140,7 +141,8 @@ class JobMetricReader:
     """Reads like a ``SegmentStore``. Each curve comes from rank 0, or from the last rank if rank 0 lacks it."""
 
     def __init__(self, storage_url: str) -> None:
-        self._first, self._last = SegmentStore(storage_url), SegmentStore(storage_url, is_last_rank=True)
+        self._first = SegmentStore(storage_url)
+        self._last = SegmentStore(storage_url, is_last_rank=True)
 
     def names(self) -> list[str]:
         return sorted({*self._first.names(), *self._last.names()})[:MAX_NAMES]
@@ -153,7 +155,8 @@ class JobMetricReader:
 
     def page(self, names: Collection[str], first: int) -> tuple[dict[str, SeriesArray], int | None]:
         pages = [self._first.page(names, first)]
-        if others := self._list_others(names):
+        others = self._list_others(names)
+        if others:
             pages.append(self._last.page(others, first))
         following = min((step for _, step in pages if step is not None), default=None)
         last = MAX_STEP if following is None else following - 1
@@ -175,7 +178,8 @@ def _place(file: StoredFile) -> tuple[int, int, int, bool]:
 def _spans(files: Sequence[StoredFile], first: int, last: int) -> list[_SegmentSpan]:
     """Return which segment provides which of the steps ``first`` to ``last``, oldest first."""
     spans = []
-    for file in reversed(files[-5 * MAX_SEGMENTS :]):  # only a job that fills the folder itself has more
+    # Only a job that fills the folder itself has more.
+    for file in reversed(files[-5 * MAX_SEGMENTS :]):
         step, kind = file.name.rpartition("-s")[2].split(".")
         start = 0 if kind == "merged" else int(step)
         if max(first, start) <= last:
@@ -189,7 +193,8 @@ def _summary(url: str, span: _SegmentSpan) -> SegmentContents:
     return stored if span.from_start and stored.last_step <= span.last else summarize_metrics(_points(url, span))
 
 
-_cached_summary = lru_cache(maxsize=5 * MAX_SEGMENTS)(_summary)  # about 50 KB each; the key includes the file's size and inode
+# About 50 KB each; the key includes the file's size and inode.
+_cached_summary = lru_cache(maxsize=5 * MAX_SEGMENTS)(_summary)
 
 
 def _points(url: str, span: _SegmentSpan) -> dict[str, SeriesArray]:

@@ -21,7 +21,9 @@ STAGE = "stage"  # this metric numbers the stages of a job; 1 where it is missin
 _LOSS = re.compile(r"loss|\b(nll|ce|xent|cross ?entropy|r?mse|mae|ppl|perplexity|bpc|bpb)\b")
 _OTHER = re.compile(r"\b(scaler?|weight|time|seconds|secs?|s|ms|count|best|running|smooth(ed)?|ema|cum(ulative)?)\b")
 
-FEW, RECENT = 8, 60  # values before the resume: the fewest that show a curve; for its noise
+# Values before the resume: the fewest that show a curve; for its noise.
+FEW = 8
+RECENT = 60
 WINDOWS = (3, 8)  # values after the resume
 NEAR_RESUME = 30  # steps
 NOTICEABLE = 0.01  # share of a value
@@ -52,13 +54,16 @@ def find_jumps(old: Mapping[str, SeriesArray], new: Mapping[str, SeriesArray], r
     """Return the losses that jump in ``new``, the values since the resume. Only the first ones count, up to the largest of WINDOWS.
 
     ``old``: what earlier generations reported, including the steps that were lost. It may leave out the middle of a long job."""
-    stage, jumps = _stages(new, np.array([resume.step + 1.0]))[0], []
+    stage = _stages(new, np.array([resume.step + 1.0]))[0]
+    jumps = []
     for name in filter(is_loss, new):
-        earlier, after = select_stage_series(old, name, stage), select_stage_series(new, name, stage)[: WINDOWS[-1]]
+        earlier = select_stage_series(old, name, stage)
+        after = select_stage_series(new, name, stage)[: WINDOWS[-1]]
         before, lost = np.split(earlier, [earlier[:, STEP].searchsorted(resume.step, side="right")])
         if not np.isfinite(np.concatenate([before[-FEW:], lost, after])[:, MEAN]).all():
             continue  # NaN has its own event, and a script may change its course after a rollback
-        if jump := _find_return_to_start(name, before[np.isfinite(before[:, MEAN])], after[:, MEAN], resume):
+        jump = _find_return_to_start(name, before[np.isfinite(before[:, MEAN])], after[:, MEAN], resume)
+        if jump:
             jumps.append(jump)
     return jumps
 
@@ -82,7 +87,9 @@ def _find_return_to_start(name: str, history: SeriesArray, after: MetricArray, r
         if len(after) < width or len(before) < max(FEW, 2 * width):
             break
         levels = np.median(sliding_window_view(before, width), axis=1)
-        start, end, now = levels[0], float(np.median(before[-max(5, width) :])), float(np.median(after[:width]))
+        start = levels[0]
+        end = float(np.median(before[-max(5, width) :]))
+        now = float(np.median(after[:width]))
         gain = start - end
         if gain > max(SIGMAS * _estimate_spread(before, width), NOTICEABLE * abs(end)) and abs(now - start) < gain / 3:
             has_fallen = np.logical_or.accumulate(levels < start - gain / 2)
@@ -93,5 +100,6 @@ def _find_return_to_start(name: str, history: SeriesArray, after: MetricArray, r
 
 def _estimate_spread(values: MetricArray, width: int) -> float:
     """Return the standard deviation of the difference between two medians of ``width`` values, raised for a short history."""
-    noise = np.abs(np.diff(values[-RECENT:], 2)).mean() / 1.95  # a second difference of normal noise has this mean size
+    # A second difference of normal noise has this mean size.
+    noise = np.abs(np.diff(values[-RECENT:], 2)).mean() / 1.95
     return float(noise * np.sqrt(4 / width) * (1 + FEW / len(values)))

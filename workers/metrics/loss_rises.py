@@ -14,29 +14,45 @@ from workers.contract.agent_messages import LossRise
 from workers.metrics.loss_jumps import STAGE, MetricArray, is_loss, select_stage_series
 from workers.metrics.series import EMPTY, MEAN, STEP, SeriesArray
 
-BLOCK, LASTING = 25, 3  # values in a level, which is their median; high levels in a row
-ABOVE_START, ABOVE_LOWEST, NEAR_ZERO = 2.0, 5.0, 0.01  # a high level exceeds both factors, and the last number
+# Values in a level, which is their median; high levels in a row.
+BLOCK = 25
+LASTING = 3
+# A high level exceeds both factors, and the last number.
+ABOVE_START = 2.0
+ABOVE_LOWEST = 5.0
+NEAR_ZERO = 0.01
 FALLEN = 0.95  # the lowest level as a share of the start
-WOBBLE, CALM_SHARE = 0.25, 0.9  # a calm level exceeds the lowest before it by this share of the start at most; so many must be calm
-FIRST_VALUES, RECENT_VALUES, MAX_LOSSES = 8 * BLOCK, 80 * BLOCK, 16  # that we remember
+# A calm level exceeds the lowest before it by this share of the start at most; so many must be
+# calm.
+WOBBLE = 0.25
+CALM_SHARE = 0.9
+# That we remember.
+FIRST_VALUES = 8 * BLOCK
+RECENT_VALUES = 80 * BLOCK
+MAX_LOSSES = 16
 
 
 class LossRiseWatch:
     """Follows the losses of one rank in ``generation``, within their newest stage."""
 
     def __init__(self, generation: int) -> None:
-        self._generation, self._stage, self._step = generation, 1.0, 0.0
+        self._generation = generation
+        self._stage = 1.0
+        self._step = 0.0
         self._losses: dict[str, SeriesArray] = {}
 
     def add(self, metrics: Mapping[str, SeriesArray]) -> LossRise | None:
         """Take the values of new steps, and ignore the others. Return a rise that they have proved."""
         known_step = self._step
         self._step = max([known_step, *(series[-1, STEP] for series in metrics.values() if len(series))])
-        if len(stages := metrics.get(STAGE, EMPTY)) and stages[-1, MEAN] != self._stage:
-            self._stage, self._losses = stages[-1, MEAN], {}
+        stages = metrics.get(STAGE, EMPTY)
+        if len(stages) and stages[-1, MEAN] != self._stage:
+            self._stage = stages[-1, MEAN]
+            self._losses = {}
         for name in filter(is_loss, metrics):
             if name in self._losses or len(self._losses) < MAX_LOSSES:
-                unseen = metrics[name][metrics[name][:, STEP].searchsorted(known_step) :]  # each flush repeats its whole segment
+                # Each flush repeats its whole segment.
+                unseen = metrics[name][metrics[name][:, STEP].searchsorted(known_step) :]
                 new = select_stage_series({**metrics, name: unseen}, name, self._stage)
                 new = new[(new[:, STEP] > known_step) & np.isfinite(new[:, MEAN])]
                 self._losses[name] = np.concatenate([_shorten(self._losses.get(name, EMPTY)), new])
@@ -46,15 +62,18 @@ class LossRiseWatch:
         series = self._losses[name]
         if len(series) < (LASTING + 3) * BLOCK:
             return None
-        levels, start = _find_levels(series), _find_start(series)
+        levels = _find_levels(series)
+        start = _find_start(series)
         is_high = levels > np.maximum(ABOVE_LOWEST * np.minimum.accumulate(levels), max(ABOVE_START * start, NEAR_ZERO))
         for first in np.flatnonzero(is_high[1:] & ~is_high[:-1]) + 1:
-            end, lowest = first + LASTING, levels[:first].min()
+            end = first + LASTING
+            lowest = levels[:first].min()
             if first < 3 or is_high[first:end].sum() < LASTING or series[end * BLOCK - 1, STEP] <= known_step:
                 continue
             before = series[(first - 1) * BLOCK, STEP]
             if lowest < FALLEN * start and all(_is_calm(each[each[:, STEP] < before]) for each in self._losses.values()):
-                good_step, bad_step = _find_good_step(series, levels[:first], lowest + WOBBLE * start), int(series[end * BLOCK - 1, STEP])
+                good_step = _find_good_step(series, levels[:first], lowest + WOBBLE * start)
+                bad_step = int(series[end * BLOCK - 1, STEP])
                 return LossRise(self._generation, name, good_step, bad_step, float(lowest), float(levels[first:end].max()))
         return None
 

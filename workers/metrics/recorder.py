@@ -43,7 +43,8 @@ from workers.metrics.series import SeriesArray, build_series, slice_series
 
 _log = logging.getLogger(__name__)
 FLUSH_S = 1.0
-BUSY_FLUSH_S = 0.2  # at the start and after a full segment, so that a very fast loop does not fill the buffer
+# At the start and after a full segment, so that a very fast loop does not fill the buffer.
+BUSY_FLUSH_S = 0.2
 CLOSE_S = 3.0  # for storage to accept the last values
 CHECK_S = 2.0  # for the check of a resume that came just before the job's end
 
@@ -54,7 +55,8 @@ class _MetricBufferReader:
     def __init__(self, path: Path, is_last_rank: bool) -> None:
         self.is_last_rank = is_last_rank
         self.watch: LossRiseWatch | None = None
-        self.path, self.file = path, os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
+        self.path = path
+        self.file = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
         self.stored = -1  # how many of its values are in storage; -1 before the first flush
 
     def header(self) -> tuple[int, ...]:
@@ -83,12 +85,17 @@ class MetricRecorder:
         self, shm: Path, storage_url: str, attempt: int, mask: Callable[[str], str], require_mounted: Callable[[], None] = lambda: None
     ) -> None:
         self._require_mounted = require_mounted
-        self._shm, self._url, self._attempt, self._mask = shm, storage_url, attempt, mask
+        self._shm = shm
+        self._url = storage_url
+        self._attempt = attempt
+        self._mask = mask
         self.check = LossJumpCheck()
         self.rise: LossRise | None = None  # the newest
         self._waiting: list[threading.Event] = []  # for the next flush
-        self._buffers: dict[tuple[int, bool], _MetricBufferReader] = {}  # by generation, and whether it is the last rank's
-        self._lock = threading.Lock()  # for ``_buffers`` and ``_waiting``; never held while we use storage
+        # By generation, and whether it is the last rank's.
+        self._buffers: dict[tuple[int, bool], _MetricBufferReader] = {}
+        # For ``_buffers`` and ``_waiting``; never held while we use storage.
+        self._lock = threading.Lock()
         self._wake = threading.Event()
         self._finished = -1  # set by ``finish_check``
         self._deadline = 0.0  # set by ``close``
@@ -142,22 +149,26 @@ class MetricRecorder:
 
     def _try_flush(self) -> bool:
         with self._lock:
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
         try:
-            busy, self._failing = self.flush(), False
+            busy = self.flush()
+            self._failing = False
             if waiting:
                 self._find_earlier_rise(self._finished)
         except Exception as error:  # storage libraries raise many types
             if not self._failing:
                 _log.warning("storing metrics failed; KeepStep keeps trying: %s", error)
-            busy, self._failing = False, True
+            busy = False
+            self._failing = True
         for flushed in waiting:
             flushed.set()
         return busy
 
     def flush(self) -> bool:
         """Store all new values, and remove the buffers of earlier generations. Returns whether a segment began. Raises storage's errors."""
-        buffers, began = self._open_buffers(), False
+        buffers = self._open_buffers()
+        began = False
         for generation, buffer in buffers:
             began |= buffer.stored < 0 < buffer.header()[FIRST_STEP]
             while self._store_segment(generation, buffer):
@@ -186,15 +197,19 @@ class MetricRecorder:
         if not first_step or written == buffer.stored or not 0 <= written - freed <= CAPACITY:
             return False
         values = buffer.values(freed, min(written - freed, MAX_POINTS + 1))
-        if full := len(values) > MAX_POINTS:
-            values = values[: values[:, 0].searchsorted(values[-1, 0]) or MAX_POINTS]  # a step stays in one segment
+        full = len(values) > MAX_POINTS
+        if full:
+            # A step stays in one segment.
+            values = values[: values[:, 0].searchsorted(values[-1, 0]) or MAX_POINTS]
         names = [self._mask(name).encode()[:MAX_NAME_BYTES].decode(errors="ignore") for name in buffer.names(buffer.header()[NAMES])]
-        start, metrics = int(values[0, 0]) if freed else first_step, _by_name(names, values)
+        start = int(values[0, 0]) if freed else first_step
+        metrics = _by_name(names, values)
         self._require_mounted()
         SegmentStore(self._url, is_last_rank=buffer.is_last_rank).write(self._attempt, generation, start, metrics)
         if not buffer.is_last_rank:
             self.check.add(generation, start, metrics)
-        if losses := [*filter(is_loss, metrics)][:MAX_LOSSES]:
+        losses = [*filter(is_loss, metrics)][:MAX_LOSSES]
+        if losses:
             buffer.watch = buffer.watch or self._begin_watch(generation, buffer.is_last_rank, {*losses, STAGE}, first_step)
             self.rise = buffer.watch.add(metrics) or self.rise
         buffer.stored = freed + len(values)
@@ -208,15 +223,18 @@ class MetricRecorder:
         if resume is None or any(buffer.watch for number, buffer in self._open_buffers() if number == generation):
             return
         for is_last_rank in (False, True):
-            if losses := [*filter(is_loss, SegmentStore(self._url, is_last_rank=is_last_rank).names())][:MAX_LOSSES]:
+            losses = [*filter(is_loss, SegmentStore(self._url, is_last_rank=is_last_rank).names())][:MAX_LOSSES]
+            if losses:
                 self._begin_watch(generation, is_last_rank, {*losses, STAGE}, resume.step + 1)
 
     def _begin_watch(self, generation: int, is_last_rank: bool, names: set[str], first_step: int) -> LossRiseWatch:
         """Return a watch that knows the losses from before a restart. Report their rise, because its alarm may have been lost."""
-        watch, history = LossRiseWatch(generation), SegmentStore(self._url, (self._attempt, generation), is_last_rank)
+        watch = LossRiseWatch(generation)
+        history = SegmentStore(self._url, (self._attempt, generation), is_last_rank)
         if first_step > 1 and (starts := history.starts()):
             earlier = read_around_resume(history, names, min(starts.values()), first_step - 1)
-            for last in (first_step - PAST_STEPS // 2, first_step - 1):  # an older rise may only be the gap in what we have read
+            # An older rise may only be the gap in what we have read.
+            for last in (first_step - PAST_STEPS // 2, first_step - 1):
                 rise = watch.add({name: slice_series(series, 0, last) for name, series in earlier.items()})
             self.rise = replace(rise, is_from_history=True) if rise else self.rise
         return watch

@@ -14,8 +14,13 @@ from workers.metrics.loss_jumps import STAGE, WINDOWS, LossJump, ResumePoint, fi
 from workers.metrics.series import EMPTY, STEP, SeriesArray, slice_series
 
 _log = logging.getLogger(__name__)
-START_STEPS, PAST_STEPS, NEW_STEPS = 200, 2000, 200  # to read: the job's first steps, those before the resume, those after it
-MAX_METRICS, MAX_NAMED = 16, 3  # to compare; to name in the warning
+# To read: the job's first steps, those before the resume, those after it.
+START_STEPS = 200
+PAST_STEPS = 2000
+NEW_STEPS = 200
+# To compare; to name in the warning.
+MAX_METRICS = 16
+MAX_NAMED = 3
 
 
 @dataclass
@@ -46,7 +51,8 @@ class LossJumpCheck:
     def add(self, generation: int, first_step: int, metrics: Mapping[str, SeriesArray]) -> None:
         """Take all values that a generation has reported from ``first_step`` on."""
         pending = self.pending.get(generation)
-        if pending is None or first_step != pending.step + 1:  # also if the script has restored nothing
+        # Also if the script has restored nothing.
+        if pending is None or first_step != pending.step + 1:
             return
         names = [*filter(is_loss, metrics)][:MAX_METRICS]
         new = {name: slice_series(metrics.get(name, EMPTY), 0, pending.step + NEW_STEPS)[: WINDOWS[-1]].copy() for name in names}
@@ -77,7 +83,8 @@ class LossJumpCheck:
         starts = history.starts()
         if not starts:  # a retry has a history of its own, and may train with other settings
             return []
-        if names := pending.new.keys() - pending.old.keys():
+        names = pending.new.keys() - pending.old.keys()
+        if names:
             pending.old |= read_around_resume(history, names, min(starts.values()), pending.step)
         earlier = [first - 1 for first in starts.values() if first > min(starts.values())]
         return find_jumps(pending.old, pending.new, ResumePoint(pending.step, earlier))

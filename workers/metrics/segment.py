@@ -21,9 +21,12 @@ from workers.metrics.series import COUNT, EMPTY, MEAN, STEP, TIME, SeriesArray, 
 MAX_POINTS = 1 << 16  # of all metrics together
 SUMMARY_POINTS = 1024
 LATEST = 1e11  # Unix time; its year still has four digits
-_VALUE_BYTES, _BUCKET_BYTES = 20, 32  # per point, before compression
+# Per point, before compression.
+_VALUE_BYTES = 20
+_BUCKET_BYTES = 32
 _MAX_BLOCK = 2 * MAX_POINTS * _BUCKET_BYTES
-_MAX_INDEX = MAX_NAMES * (6 * MAX_NAME_BYTES + 32)  # JSON needs up to 6 characters per byte; parsing it blocks all other threads
+# JSON needs up to 6 characters per byte; parsing it blocks all other threads.
+_MAX_INDEX = MAX_NAMES * (6 * MAX_NAME_BYTES + 32)
 
 
 class DamagedSegmentError(Exception):

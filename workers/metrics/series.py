@@ -60,14 +60,18 @@ class SeriesDownsampler:
     """Joins consecutive pieces into a series of at most ``points``, in bounded memory. ``level`` only rises."""
 
     def __init__(self, points: int, level: int = 0) -> None:
-        self.level, self._points = level, points
-        self._pieces, self._length = [EMPTY], 0
+        self.level = level
+        self._points = points
+        self._pieces = [EMPTY]
+        self._length = 0
 
     def add(self, piece: SeriesArray) -> None:
-        self._pieces.append(piece.copy())  # a view would keep all other metrics of its segment in memory
+        # A view would keep all other metrics of its segment in memory.
+        self._pieces.append(piece.copy())
         self._length += len(piece)
         if self._length > 4 * self._points:
-            self._pieces, self._length = [self.result()], 0
+            self._pieces = [self.result()]
+            self._length = 0
 
     def result(self) -> SeriesArray:
         joined = np.concatenate(self._pieces)

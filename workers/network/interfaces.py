@@ -23,6 +23,8 @@ def list_source_addresses(address: str) -> tuple[str, ...]:
     up = {name for name, stats in psutil.net_if_stats().items() if "up" in stats.flags.split(",")}
     listed = (one for name, addresses in psutil.net_if_addrs().items() if name.partition(":")[0] in up for one in addresses)
     own = {ip_address(one.address.partition("%")[0]) for one in listed if one.family in (socket.AF_INET, socket.AF_INET6)}
-    found = {one for one in own if not (one.version == 6 and one.is_link_local)}  # each container's interface adds one
-    found |= {ip_address(str(info[4][0]).partition("%")[0]) for info in socket.getaddrinfo(address, None)}  # Ray may know a host name
+    # Each container's interface adds one.
+    found = {one for one in own if not (one.version == 6 and one.is_link_local)}
+    # Ray may know a host name.
+    found |= {ip_address(str(info[4][0]).partition("%")[0]) for info in socket.getaddrinfo(address, None)}
     return tuple(sorted(str(one) for one in found if not one.is_loopback))

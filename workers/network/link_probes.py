@@ -20,9 +20,11 @@ from workers.system.processes import is_only_machine
 
 PROBE_S = 0.2  # between two probes of a link
 PENDING = 10  # unanswered probes that may still succeed
-FIRST_CONTACT_S = 5.0  # with ``auto``, a link that never worked is broken after this time at the latest
+# With ``auto``, a link that never worked is broken after this time at the latest.
+FIRST_CONTACT_S = 5.0
 # ``network_s: auto``. Ranks without snapshots lose work in a restart, so they get more time.
-WITH_SNAPSHOTS_S, WITHOUT_SNAPSHOTS_S = 2.5, 20.0
+WITH_SNAPSHOTS_S = 2.5
+WITHOUT_SNAPSHOTS_S = 20.0
 _RESET = struct.pack("ii", 1, 0)  # closes without leaving a socket in TIME_WAIT
 
 

@@ -15,7 +15,9 @@ from pathlib import Path
 from keepstep.protocol.peer_address import address_family
 
 BLOCK = 16
-FIRST, LAST = 20_000, 65_535  # Ray's workers and most servers use lower ports
+# Ray's workers and most servers use lower ports.
+FIRST = 20_000
+LAST = 65_535
 OUTGOING = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
@@ -40,7 +42,8 @@ class PortBlock:
         self._sockets.append(name)
         try:
             name.bind(f"\0keepstep-port-{port}")
-            for each in range(port + BLOCK - 1, port - 1, -1):  # fails if another program listens there
+            # Fails if another program listens there.
+            for each in range(port + BLOCK - 1, port - 1, -1):
                 self._bind(host, each)
         except OSError:
             self.free()
@@ -75,7 +78,8 @@ class ReservedPorts:
         if not self._blocks or self._generation != generation:
             fresh = [PortBlock(host) for _ in range(count)]
             self.free()
-            self._generation, self._blocks = generation, fresh
+            self._generation = generation
+            self._blocks = fresh
         return [block.port for block in self._blocks]
 
     def free(self) -> None:

@@ -44,7 +44,8 @@ def update_time_account(group: Group, now: float) -> Group:
     if group.ranks and group.ranks[0].generation == account.generation:
         account = _book_steps(group, account, now)
         for restart in group.generation.rank_restarts:
-            if restart.incident.cause == FailureCause.HANG:  # unlike a dead serving rank, a frozen one holds up the others
+            # Unlike a dead serving rank, a frozen one holds up the others.
+            if restart.incident.cause == FailureCause.HANG:
                 account = _settle(account, restart.decided_at, now, {Bucket.RECOVERY: 1.0})
         if group.stage is CoordinatorState.ENDING and any(
             r.phase is RankPhase.EVAL for r in group.ranks
@@ -110,7 +111,8 @@ def _gap(group: Group, account: TimeAccount, generation: int) -> Bucket:
 
 def _book_start(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     """Settle a generation's time up to its first step. A first step that a failure or a move made necessary counts toward that."""
-    ranks, generation = group.ranks, group.ranks[0].generation
+    ranks = group.ranks
+    generation = group.ranks[0].generation
     gap = _gap(group, account, generation)
     first = min((r for r in ranks if r.first_step_at), key=lambda r: r.first_step_at or now, default=None)
     ready_at = max(r.restored_at or r.started_at or 0.0 for r in ([first] if first else ranks))
@@ -124,7 +126,8 @@ def _book_start(group: Group, account: TimeAccount, now: float) -> TimeAccount:
 
 def _book_unmeasured(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     """Settle a generation that is over, if its script reports no steps."""
-    ranks, generation = group.ranks, group.ranks[0].generation
+    ranks = group.ranks
+    generation = group.ranks[0].generation
     runs = generation == group.generation.number and group.stage in RANKS_RUN
     never_steps = not group.progress.reports_steps or (
         not account.best_step and all(r.exit_code == 0 or r.restored_at is None for r in ranks)
@@ -146,7 +149,8 @@ def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     verifying = (verified_until - account.step) / (step - account.step)
     repeated = max(0, min(step, account.best_step) - verified_until) / (step - account.step)
     shares = {bucket: share * (1 - repeated - verifying) for bucket, share in _step_shares(group.ranks, account.times).items()}
-    # Without run.restore, steps count from 1 again even if the script has loaded its own checkpoint.
+    # Without run.restore, steps count from 1 again even if the script has loaded its own
+    # checkpoint.
     again = (
         Bucket.REPEATED_STEPS if _follows_count(group, account) or any(r.restored is not None for r in group.ranks) else Bucket.UNMEASURED
     )
@@ -164,7 +168,8 @@ def _last_verification_step(group: Group, account: TimeAccount) -> int:
 
 def _book_later_stage(group: Group, account: TimeAccount, later: LaterStage, now: float) -> TimeAccount:
     """Settle a later stage. Its steps are not the job's, so all but the provably repeated ones are unmeasured."""
-    rank, updates = group.ranks[0], group.ranks[0].updates
+    rank = group.ranks[0]
+    updates = group.ranks[0].updates
     runs_unseen = later.step is None and rank.has_stepped_down and group.stage is CoordinatorState.TRAINING
     if not (updates or runs_unseen):
         return account
@@ -208,7 +213,8 @@ def _step_shares(ranks: tuple[RankReport, ...], settled: dict[int, StepTimes]) -
         return sum(spent(part)) / sum(lengths)
 
     claims = {bucket: max(spent(part)) / max(lengths) for part, bucket in STALLS.items()}
-    waited_for_stalls = sum(claims.values()) - sum(map(mean, STALLS))  # the waiting ranks took this for communication
+    # The waiting ranks took this for communication.
+    waited_for_stalls = sum(claims.values()) - sum(map(mean, STALLS))
     claims |= {Bucket.DATA_WAIT: mean("data_wait"), Bucket.COMMUNICATION: mean("communication") - max(0.0, waited_for_stalls)}
     shares: dict[Bucket, float] = {}
     for bucket, claim in (*claims.items(), (Bucket.PRODUCTIVE, 1.0)):

@@ -79,7 +79,8 @@ REAL_CAUSE_S = 0.3  # wait this long for the real cause while all failures are s
 PLACING_S = 600.0  # for agents to start; generous, because Ray reports dead ones at once
 PROBLEM_REPORTS_S = 60.0  # after one node reports a problem, wait this long for the others
 FILES_S = 60.0  # for nodes to report which of ``success.files`` exist
-SETTLE_S = 300.0  # a request to save and end waits this long for the first snapshots of a new lineup
+# A request to save and end waits this long for the first snapshots of a new lineup.
+SETTLE_S = 300.0
 SHORT_OUTAGE_S = 60.0  # a cancel stops waiting for them once the storage has been away for longer
 
 
@@ -112,7 +113,8 @@ def _decide_transition(group: Group, seen: GroupObservation, now: float) -> Tran
         and not _end_must_wait(group, seen, now)
     ):
         group = replace(group, end=seen.end)
-    if (diverged := handle_divergence(group, seen, now)) is not None:
+    diverged = handle_divergence(group, seen, now)
+    if diverged is not None:
         return diverged
     if group.stage is CoordinatorState.FINISHING and (repair := repair_replicas(group, now)) is not None:
         return repair
@@ -172,8 +174,10 @@ def _record_observation(group: Group, seen: GroupObservation, now: float) -> Gro
     ranks = list_rank_reports(group, seen)
     if not ranks:
         return group
-    if (switched := follow_reporting(group, ranks)) is not group:
-        group, ranks = switched, list_rank_reports(switched, seen)
+    switched = follow_reporting(group, ranks)
+    if switched is not group:
+        group = switched
+        ranks = list_rank_reports(switched, seen)
     group = remember_start(finish_rollback(replace(group, ranks=ranks)), now)
     group = settle_errors(report_nonfinite(group, ranks, now), now)
     steps = [r.step for r in ranks if r.step and not r.counted]
@@ -224,7 +228,8 @@ def _start_generation(group: Group, seen: GroupObservation, now: float) -> Group
 
 def _decide_launching(group: Group, seen: GroupObservation, now: float) -> Transition:
     assert group.restore is not None
-    if (disturbed := find_node_failure(group, seen, now)) is not None:
+    disturbed = find_node_failure(group, seen, now)
+    if disturbed is not None:
         return handle_failure(group, now, disturbed)
     if all(a.status and a.status.generation == group.generation.number for a in seen.agents):
         return group.go(CoordinatorState.TRAINING, now)
@@ -245,15 +250,19 @@ def _decide_training(group: Group, seen: GroupObservation, now: float) -> Transi
             CoordinatorState.ENDING, now
         )
         return GroupDecision(group, (TerminateRanks(group.generation.number),), "EndRequested", now + end.grace_s)
-    if (refusal := judge_protection(group, ranks, now)) is not None:
+    refusal = judge_protection(group, ranks, now)
+    if refusal is not None:
         return handle_failure(group, now, refusal)
-    if (repair := repair_replicas(group, now)) is not None:
+    repair = repair_replicas(group, now)
+    if repair is not None:
         return repair
     judged = (*ranks, *list_needed_serving_ranks(group, ranks))
-    disturbed, verdict = find_node_failure(group, seen, now), judge_failure(judged)
+    disturbed = find_node_failure(group, seen, now)
+    verdict = judge_failure(judged)
     if disturbed is not None and (verdict is None or all(is_secondary_failure(r) for r in judged if has_failed(r))):
         return handle_failure(group, now, with_witnesses(disturbed, group, seen))
-    if (moving := finish_move(group, seen, ranks, now)) is not None:
+    moving = finish_move(group, seen, ranks, now)
+    if moving is not None:
         return moving
     if verdict is not None:
         if has_only_secondary_failures(judged) and now < (until := _cause_known_at(seen, verdict.at)):
@@ -278,7 +287,8 @@ def _watch_progress(group: Group, seen: GroupObservation, ranks: tuple[RankRepor
     """Check the progress of running ranks, and move them if better nodes are ready."""
     hang = check_hang(group, seen, ranks, now)
     if hang.verdict is not None:
-        if (excused := blame_storage(group, seen, now, hang.verdict)) is not None:
+        excused = blame_storage(group, seen, now, hang.verdict)
+        if excused is not None:
             return excused
         return (
             handle_failure(hang.group, now, hang.verdict) if hang.all_ranks else restart_after_failure(hang.group, ranks, now, hang.verdict)
@@ -306,7 +316,8 @@ def _cause_known_at(seen: GroupObservation, failed_at: float) -> float:
 
 def _handle_clean_exit(group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float) -> Transition:
     """All ranks exited with code 0. Check the conditions in ``success``, and store the outputs."""
-    if problem := find_wrong_ending(group):
+    problem = find_wrong_ending(group)
+    if problem:
         return abandon_repeat(group, now, problem)
     spec = group.spec
     looked = [a.status.missing_files for a in seen.agents if a.status and a.status.missing_files is not None]
@@ -334,16 +345,19 @@ def _decide_stopping(group: Group, seen: GroupObservation, now: float) -> Transi
         if stuck and now - group.since > AGENT_RETURN_S:
             return lose_group(group, now, Reason.PROCESSES_STUCK, f"processes {stuck} survived SIGKILL. Restart their node")
         return stop_ranks(group, seen, now)
-    if is_copying_files(seen) or would_strand_files(group, seen):  # agents give up if storage stalls, and a shutdown soon ends the group
+    # Agents give up if storage stalls, and a shutdown soon ends the group.
+    if is_copying_files(seen) or would_strand_files(group, seen):
         return GroupDecision(group, (), "CopyingFiles", now + REPEAT_S)
-    if list_link_failures(seen, now) and now - group.since < AGENT_RETURN_S:  # it heals, or one of its nodes soon counts as lost
+    # It heals, or one of its nodes soon counts as lost.
+    if list_link_failures(seen, now) and now - group.since < AGENT_RETURN_S:
         return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
     if needs_node_change(group, now):
         return group.go(CoordinatorState.REPLACING, now)
     if group.recovery is not None and group.recovery.stopped_at is None:
         group = replace(group, recovery=replace(group.recovery, stopped_at=now))
     if group.history.not_before is not None and now < group.history.not_before:
-        group = replace(group, since=group.history.not_before)  # a pause must not use up the time in which a lost agent may return
+        # A pause must not use up the time in which a lost agent may return.
+        group = replace(group, since=group.history.not_before)
         return GroupDecision(group, (), "BackingOff", group.history.not_before)
     if not all(a.status and a.status.ready for a in seen.agents):
         return group.go(CoordinatorState.WARMING, now)

@@ -42,8 +42,10 @@ def finish_group(group: Group, seen: GroupObservation, now: float) -> GroupDecis
         return GroupDecision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
     if last is not None:
         message = f"all ranks exited with code 0, but the final checkpoint could not be written: {last}"
-        outcome, reason = Outcome.SUCCEEDED, Reason.COMPLETED
-        if group.storage_wait is not None:  # the wait was cut short, so the last steps must run again
+        outcome = Outcome.SUCCEEDED
+        reason = Reason.COMPLETED
+        # The wait was cut short, so the last steps must run again.
+        if group.storage_wait is not None:
             outcome, reason = (Outcome.STOPPED, Reason.STOPPED) if group.end else (Outcome.LOST, Reason.STORAGE_UNAVAILABLE)
         return close_group(_mark_unsaved(group, now, last), now, outcome, reason, message)
     checked = group.spec.success.steps or group.spec.success.files or group.spec.outputs
@@ -141,7 +143,8 @@ def decide_ending(group: Group, seen: GroupObservation, now: float) -> GroupDeci
 def _dead_rank_remark(ranks: tuple[RankReport, ...]) -> str:
     """Name a rank that crashed during the grace period, because the others may have waited for it."""
     crashed = (r for r in ranks if r.ended_at is not None and r.exit_code != 0 and r.signal != signal.SIGTERM)
-    if (first := next(crashed, None)) is None:
+    first = next(crashed, None)
+    if first is None:
         return ""
     how = f"exited with code {first.exit_code}" if first.signal is None else f"died of signal {first.signal}"
     return f". They may have waited for rank {first.rank}, which had {how}"
@@ -167,7 +170,8 @@ def lose_group(group: Group, now: float, reason: Reason, message: str, *, saves:
     if group.recovery is not None:
         group = put_incident(group, replace(group.recovery.incident, action=FollowUp.RELAUNCH, action_reason=message))
     cannot_start = reason in (Reason.CANNOT_START, Reason.START_TIMEOUT) and group.stage is not CoordinatorState.PLACING
-    saves |= cannot_start or (reason in AFTER_WAITING and not group.first)  # otherwise storage has the newest state
+    # Otherwise storage has the newest state.
+    saves |= cannot_start or (reason in AFTER_WAITING and not group.first)
     return (end_after_failure if saves else close_group)(group, now, Outcome.LOST, reason, message)
 
 
@@ -194,7 +198,8 @@ def decide_closing(group: Group, seen: GroupObservation, now: float) -> GroupDec
     group = replace(group, storage_wait=None)
     gone = {a.index for a in list_lost_agents(seen, now)}
     present = [a for a in seen.agents if a.status is not None and a.index not in gone]
-    patient = now - group.since <= AGENT_RETURN_S and group.result.unsaved is None  # else the final checkpoint has waited already
+    # Else the final checkpoint has waited already.
+    patient = now - group.since <= AGENT_RETURN_S and group.result.unsaved is None
     if is_copying_files(seen) and now - group.since <= FINAL_SAVE_S:
         return GroupDecision(group, (StopRanks(group.generation.number),), "CopyingFiles", now + REPEAT_S)
     late = now - group.since > STOP_LIMIT_S

@@ -35,7 +35,8 @@ def _entries(url: str | None, paths: Collection[str]) -> Iterator[list[tuple[zip
         return
     try:
         with contextlib.ExitStack() as stack:
-            if (source := local_path(url)) is None:
+            source = local_path(url)
+            if source is None:
                 import fsspec
 
                 source = Path(stack.enter_context(tempfile.TemporaryDirectory()), "bundle.zip")
@@ -52,7 +53,8 @@ def unpack_bundle(url: str | None, into: Path, paths: Collection[str] = EVERYTHI
     with _entries(url, paths) as entries:
         for bundle, entry in entries:
             target = Path(bundle.extract(entry, into))
-            if (mode := (entry.external_attr >> 16) & 0o777) and target.is_file():
+            mode = (entry.external_attr >> 16) & 0o777
+            if mode and target.is_file():
                 os.chmod(target, mode | 0o600)
 
 

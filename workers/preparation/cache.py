@@ -27,7 +27,9 @@ from keepstep.protocol.node_files import write_atomically
 from workers.system.background import start_thread
 from workers.system.private_files import is_own_folder, make_private
 
-ROOT, LIMIT = "KEEPSTEP_NODE_CACHE", "KEEPSTEP_NODE_CACHE_GB"  # variables of the node
+# Variables of the node.
+ROOT = "KEEPSTEP_NODE_CACHE"
+LIMIT = "KEEPSTEP_NODE_CACHE_GB"
 DEFAULT_GB = 100.0
 FREE_SHARE = 0.1  # of the disk; below this, unused folders go even within the limit
 LOCK_POLL_S = 0.01
@@ -60,7 +62,8 @@ class NodeCache:
     """Safe to use from many processes and threads of one user. Methods raise OSError."""
 
     def __init__(self, root: Path, limit_bytes: float) -> None:
-        self.root, self._limit = root, limit_bytes
+        self.root = root
+        self._limit = limit_bytes
         self._flushes: set[futures.Future[None]] = set()
 
     @classmethod
@@ -115,7 +118,8 @@ class NodeCache:
 
     def _settle(self, entry: CacheEntry, mark: dict[str, object]) -> None:
         """In the background, flush the folder to disk, record its size, and apply the limit."""
-        lock, name = os.dup(entry.lock), entry.path.name
+        lock = os.dup(entry.lock)
+        name = entry.path.name
 
         def settle() -> None:
             with _closing(lock):
@@ -135,7 +139,8 @@ class NodeCache:
 
     def evict(self, needed_bytes: float = 0.0) -> None:
         """Delete incomplete folders, then the least recently used, until ``needed_bytes`` more would fit. Those in use stay."""
-        if not is_own_folder(self.root):  # another user's names and links would choose what we delete
+        # Another user's names and links would choose what we delete.
+        if not is_own_folder(self.root):
             return
         names = [file.stem for file in self.root.glob("*.use")]
         marks = {name: mark for name in names if (mark := self._mark(name)) is not None}

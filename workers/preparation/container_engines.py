@@ -13,8 +13,12 @@ from pathlib import PurePath
 from keepstep.accelerators.confinement import GPU_VARIABLES
 
 PODMAN, DOCKER, APPTAINER = ENGINES = ("podman", "docker", "apptainer")
-ENGINE, OPTIONS = "KEEPSTEP_CONTAINER_ENGINE", "KEEPSTEP_CONTAINER_OPTIONS"  # variables of the node
-NVIDIA, AMD, INFINIBAND = "nvidia", "amd", "infiniband"
+# Variables of the node.
+ENGINE = "KEEPSTEP_CONTAINER_ENGINE"
+OPTIONS = "KEEPSTEP_CONTAINER_OPTIONS"
+NVIDIA = "nvidia"
+AMD = "amd"
+INFINIBAND = "infiniband"
 _AMD_DEVICES = ("--device=/dev/kfd", "--device=/dev/dri")
 _DEVICES: dict[str, dict[str, tuple[str, ...]]] = {
     PODMAN: {NVIDIA: ("--device=nvidia.com/gpu=all",), AMD: _AMD_DEVICES, INFINIBAND: ("--device=/dev/infiniband",)},
@@ -22,7 +26,8 @@ _DEVICES: dict[str, dict[str, tuple[str, ...]]] = {
     APPTAINER: {NVIDIA: ("--nv",), AMD: ("--rocm",), INFINIBAND: ()},
 }
 _SHARED = ("--network=host", "--pid=host", "--ipc=host", "--uts=host", "--pids-limit=-1", "--security-opt=label=disable")
-_SEARCH_PATHS = ("PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "LD_PRELOAD")  # they need not begin with a slash
+# They need not begin with a slash.
+_SEARCH_PATHS = ("PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "LD_PRELOAD")
 _MISSING = re.compile(
     r"manifest[ _]unknown|name[ _]unknown|: not found|no image found in|no matching manifest|invalid reference"
     r"|access denied|access to the resource is denied|unauthorized|authentication required",
@@ -56,7 +61,8 @@ class ContainerEngine:
         # Podman's root is the user who starts it.
         uid, gid, *groups = (0, 0) if self.name == PODMAN else self.user
         options += [f"--user={uid}:{gid}", *(f"--group-add={group}" for group in groups), *(f"--ulimit={one}" for one in self.limits)]
-        options += ["--read-only", "--tmpfs=/tmp:exec"]  # else a file outside of the mounts would be lost in silence
+        # Else a file outside of the mounts would be lost in silence.
+        options += ["--read-only", "--tmpfs=/tmp:exec"]
         own = ["--rm", "--pull=never", "--no-healthcheck", "--label=keepstep", "--workdir=/", f"--entrypoint={python}"]
         return [self.program, "run", *own, *_SHARED, *options, *self.options, image]
 

@@ -29,7 +29,9 @@ from workers.system.private_files import explain_planted
 
 LOG_BYTES = 1 << 20  # the end is kept
 CHECK_S = 0.1
-STORE_EVERY_S, STORE_LAST_S = 1.0, 5.0  # the log; the latter is how long a failure waits for storage
+# The log; the latter is how long a failure waits for storage.
+STORE_EVERY_S = 1.0
+STORE_LAST_S = 5.0
 
 
 class CannotPrepare(Exception):
@@ -50,17 +52,25 @@ class PreparationContext:
     def __init__(
         self, spec: GroupSpec, node: str, tmp: Path, env: Mapping[str, str], secrets: Mapping[str, str], changed: Callable[[], object]
     ) -> None:
-        self.spec, self.tmp, self.env, self.secrets = spec, tmp, env, secrets
+        self.spec = spec
+        self.tmp = tmp
+        self.env = env
+        self.secrets = secrets
         self.work = tmp  # the working directory, once it exists
         self.doing = ""  # for users; empty until there is real work, and after it
         self.changed_inputs: dict[str, str] = {}  # of a retry: a sentence for users, by name
-        self.package_conflicts = ""  # for users, if the job's packages do not fit the inherited ones
-        self._node, self._changed, self._mask = node, changed, SecretMask(secrets.values())
+        # For users, if the job's packages do not fit the inherited ones.
+        self.package_conflicts = ""
+        self._node = node
+        self._changed = changed
+        self._mask = SecretMask(secrets.values())
         self._deadline = time.monotonic() + spec.timeouts.prepare_s
-        self._log, self._stored = b"", b""
+        self._log = b""
+        self._stored = b""
         self._log_name = f"{time.time_ns()}-{os.getpid()}.log"
         self._entries: list[CacheEntry] = []
-        self._closed, self._lock = False, threading.Lock()
+        self._closed = False
+        self._lock = threading.Lock()
 
     def use_working_dir(self, work: Path) -> None:
         self.work = work
@@ -116,10 +126,12 @@ class PreparationContext:
         self._log = (self._log + data)[-LOG_BYTES:]
 
     def _store_log_until(self, done: threading.Event) -> None:
-        title, last = f"--- attempt {self.spec.attempt}, node {self._node} ---\n".encode(), False
+        title = f"--- attempt {self.spec.attempt}, node {self._node} ---\n".encode()
+        last = False
         while not last:
             last = done.wait(STORE_EVERY_S)
-            if (log := self._log) != self._stored and not self._closed:  # a closed job's folder may be gone
+            log = self._log
+            if log != self._stored and not self._closed:  # a closed job's folder may be gone
                 with contextlib.suppress(Exception):  # a log must not stop a job
                     text = self._mask.data(log[: self._mask.safe(log)])
                     open_folder(self.spec.storage_url).child(PREPARATION_LOGS).write(self._log_name, [title, text])
@@ -183,7 +195,8 @@ class PreparationContext:
         """Return some output, or None once the process has ended. Its children may hold the pipe for longer."""
         self.check()
         if select.select([pipe], [], [], CHECK_S)[0]:
-            if chunk := os.read(pipe, 1 << 16):
+            chunk = os.read(pipe, 1 << 16)
+            if chunk:
                 return chunk
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(CHECK_S)

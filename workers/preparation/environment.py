@@ -52,7 +52,8 @@ def prepare_runtime(preparation: PreparationContext, runtime: RuntimeSpec, is_fi
     locked, interpreter = resolve_job_lock(preparation, uv, runtime, is_first, image)
     for warning in locked.warnings:
         preparation.log(warning)
-    key, build = _key(preparation, uv, runtime, locked, interpreter), partial(_build, preparation, uv, runtime, locked, interpreter)
+    key = _key(preparation, uv, runtime, locked, interpreter)
+    build = partial(_build, preparation, uv, runtime, locked, interpreter)
     for number in itertools.count():  # other jobs may still use a spoiled one, so it stays
         entry = preparation.entry(f"env-{key}-{number}", "its runtime", build)
         if _is_intact(entry.path):
@@ -65,7 +66,8 @@ def prepare_runtime(preparation: PreparationContext, runtime: RuntimeSpec, is_fi
         replaced = _describe_replaced(interpreter, folder / f"venv/lib/python{interpreter.minor}/site-packages")
         preparation.package_conflicts = _summarize([*replaced, *locked.warnings])
     preparation.log(f"the runtime is {folder / 'venv'}")
-    python, env = str(folder / "venv/bin/python"), _variables(preparation, folder / "venv", runtime, interpreter)
+    python = str(folder / "venv/bin/python")
+    env = _variables(preparation, folder / "venv", runtime, interpreter)
     return (
         PreparedRuntime((), python, env)
         if image is None
@@ -120,7 +122,8 @@ def _require_same_packages(preparation: PreparationContext, here: str) -> None:
     folder = open_folder(preparation.spec.storage_url)
     if folder.size(PACKAGES) is None:
         folder.create(PACKAGES, here.encode())
-    if different := sorted(set(here.split()) ^ set(read_small_file(folder, PACKAGES).decode().split())):
+    different = sorted(set(here.split()) ^ set(read_small_file(folder, PACKAGES).decode().split()))
+    if different:
         names = ", ".join(different[:6])
         raise CannotPrepare(f"runtime.setup installed other versions than on the job's first node: {names}; pin them, and retry the job")
 
@@ -138,7 +141,8 @@ def _build(
     count = len(locked.packages)
     preparation.begin(f"installing {count} package{'s' * (count != 1)}")
     _check_inherited(locked, interpreter)
-    venv, code = folder / "venv", folder / "code"
+    venv = folder / "venv"
+    code = folder / "code"
     code.mkdir()
     end_search_at(folder)
     bundle.unpack_bundle(preparation.spec.bundle_url, code, locked.sources)
@@ -150,7 +154,8 @@ def _build(
         (site / "inherited.pth").write_text(interpreter.path_file)
     env = _variables(preparation, venv, runtime, interpreter)
     env["UV_COMPILE_BYTECODE"] = uv.variables.get("UV_COMPILE_BYTECODE", "1")
-    if runtime.setup:  # it may edit installed files, and hard links would spread that to other environments
+    # It may edit installed files, and hard links would spread that to other environments.
+    if runtime.setup:
         env["UV_LINK_MODE"] = "copy"
     if locked.packages:
         uv.install(locked, ["--python", str(venv)], code, env)
@@ -205,7 +210,8 @@ def _set_up(
     """Run ``setup`` with a ``pip`` that keeps the locked versions, and leaves inherited packages alone."""
     preparation.begin("running runtime.setup")
     set_writable(folder, True)  # copies keep the modes of uv's cache
-    program, before = shlex.quote(uv.program), set(_packages(folder).split())
+    program = shlex.quote(uv.program)
+    before = set(_packages(folder).split())
     _write_pip(folder / "venv", f'exec {program} pip "$@" {" ".join(uv.pip_options)}')
     _write_program(folder / "venv/bin/uv", f'exec {program} "$@"')
     versions = {package["name"]: package.get("version") for package in locked.packages}
@@ -220,7 +226,8 @@ def _set_up(
         hint = "; it sees only the files and folders that it names" * bool(re.search("No such file|not found|not exist", str(error)))
         raise UnusableJob(f"{error}{hint}") from None
     (folder / "venv/bin/uv").unlink()
-    if gone := sorted(before - set(_packages(folder).split())):
+    gone = sorted(before - set(_packages(folder).split()))
+    if gone:
         raise UnusableJob(f"runtime.setup replaced or removed {', '.join(gone[:6])}; choose versions in runtime.packages instead")
 
 

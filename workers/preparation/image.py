@@ -103,8 +103,10 @@ def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePy
         raise UnusableJob(f"runtime.image: {path} in the image is Python {python.minor}, but KeepStep needs 3.10 or newer")
     if runtime.python is not None and not python.has_version(runtime.python):
         raise UnusableJob(f"runtime.python: the job needs {runtime.python}, but the image has {python.minor}; remove runtime.python")
-    mounts, inputs = _mounts(preparation), list_input_mounts(preparation.spec.inputs)
-    if odd := [path for path in (*mounts, *inputs.values(), *inputs) if set(path) & set(":,")]:
+    mounts = _mounts(preparation)
+    inputs = list_input_mounts(preparation.spec.inputs)
+    odd = [path for path in (*mounts, *inputs.values(), *inputs) if set(path) & set(":,")]
+    if odd:
         raise CannotPrepare(f"runtime.image: no container can mount {odd[0]}, because that path has a colon or a comma")
     hidden = container_engines.hidden_variables(
         preparation.env, variables, [*preparation.spec.env, *preparation.secrets], [*mounts, *inputs]
@@ -118,7 +120,8 @@ def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePy
 
 def _mounts(preparation: PreparationContext) -> dict[str, bool]:
     """Return all paths of the node that the job's containers see, and whether each is writable."""
-    spec, of_node = preparation.spec, index_variables(preparation.env, {})
+    spec = preparation.spec
+    of_node = index_variables(preparation.env, {})
     tmp = preparation.tmp.parent if preparation.tmp.parent == container_folder(spec.job_id) else preparation.tmp
     writable = [preparation.cache.root, local_path(spec.storage_url) or user_folder(USERS_TMP) / spec.job_id, tmp, user_folder(SHM)]
     of_indexes = [word for name in ("SSL_CERT_FILE", "UV_CONFIG_FILE", "UV_FIND_LINKS") for word in of_node.get(name, "").split(",")]
@@ -136,12 +139,14 @@ def _forms(path: str) -> set[str]:
 
 
 def _engine(preparation: PreparationContext, image: str) -> ContainerEngine:
-    if (chosen := os.environ.get(ENGINE)) and os.path.basename(chosen) not in ENGINES:
+    chosen = os.environ.get(ENGINE)
+    if chosen and os.path.basename(chosen) not in ENGINES:
         raise CannotPrepare(f"{ENGINE} on the node must be {', '.join(ENGINES)} or a path to one of them, not {chosen!r}")
     allowed = (APPTAINER,) if image.startswith("/") else ENGINES
     wanted = [chosen] if chosen and os.path.basename(chosen) in allowed else allowed
     for name in wanted:
-        if program := shutil.which(name, path=preparation.env.get("PATH")):
+        program = shutil.which(name, path=preparation.env.get("PATH"))
+        if program:
             user = (os.geteuid(), os.getegid(), *os.getgroups())
             return ContainerEngine(os.path.basename(name), program, shlex.split(os.environ.get(OPTIONS, "")), user, _limits())
     raise CannotPrepare(f"runtime.image: this node has no {' or '.join(wanted)} on its PATH; install it, or set {ENGINE} on the node")

@@ -38,7 +38,8 @@ class ImagePuller:
     def of_job(self, name: str) -> tuple[str, str]:
         """Return what the engine calls the job's image, and the id of its content."""
         spec = self.preparation.spec
-        if (pin := _read_pin(spec.storage_url)) is None:
+        pin = _read_pin(spec.storage_url)
+        if pin is None:
             parent_url = self.preparation.find_parent_url()
             earlier = None if parent_url is None else _read_pin(parent_url)
             pin = earlier if earlier is not None and earlier.name == name else self._newest(name)
@@ -60,11 +61,13 @@ class ImagePuller:
                     f"runtime.image: this node uses Apptainer, which cannot keep the tag {name} the same for the whole job; "
                     "write NAME@sha256:DIGEST, or the path of a .sif file"
                 )
-            return ImagePin(name, name.partition("@")[2], [re.sub(r":[^/@]+@", "@", name)])  # it refuses a tag beside a digest
+            # It refuses a tag beside a digest.
+            return ImagePin(name, name.partition("@")[2], [re.sub(r":[^/@]+@", "@", name)])
         if "@" in name and (found := self._inspect(name, with_registry(name))):
             return found
         problem = self._pull(name)
-        if (found := self._inspect(name, name if problem else with_registry(name))) is None:
+        found = self._inspect(name, name if problem else with_registry(name))
+        if found is None:
             raise problem or CannotPrepare(f"runtime.image: {self.engine.name} lost {name} right after it pulled it")
         if problem:
             self.preparation.log(f"{name} was not pulled, so the job uses the node's own copy")
@@ -73,11 +76,13 @@ class ImagePuller:
     def _local(self, pin: ImagePin) -> str:
         """Return the id of the pinned image, and pull it if necessary."""
         for reference in (pin.id, *pin.digests):
-            if found := self._inspect(pin.name, reference):
+            found = self._inspect(pin.name, reference)
+            if found:
                 return found.id
         problems = []
         for reference in pin.digests:
-            if (problem := self._pull(reference)) is not None:
+            problem = self._pull(reference)
+            if problem is not None:
                 problems.append(problem)
             elif found := self._inspect(pin.name, reference):
                 return found.id
@@ -120,7 +125,8 @@ class ImagePuller:
         def pull(folder: Path) -> None:
             problem: CannotPrepare | None = UnusableJob(f"runtime.image: no registry has {pin.name}; push it to one")
             for reference in pin.digests:
-                if (problem := self._pull(reference, "--disable-cache", str(folder / "image.sif"))) is None:
+                problem = self._pull(reference, "--disable-cache", str(folder / "image.sif"))
+                if problem is None:
                     return
             assert problem is not None
             raise problem

@@ -22,7 +22,8 @@ def describe_difference(before: InputListing, now: InputListing) -> str | None:
     paths = [path for path in before.keys() | now.keys() if before.get(path) != now.get(path)]
     if not paths:
         return None
-    path, others = min(paths), len(paths) - 1
+    path = min(paths)
+    others = len(paths) - 1
     if path not in before or path not in now:
         what = "is new" if path in now else "is gone"
     elif before[path][0] != now[path][0]:

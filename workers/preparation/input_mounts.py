@@ -34,7 +34,8 @@ def list_input_mounts(inputs: Iterable[InputSpec]) -> dict[str, str]:
     """Return the node's path for each destination. Raises OSError."""
     mounts: dict[str, str] = {}
     for given in inputs:
-        # Uploads are copied. Their paths permit reading them, and all users see the engine's command line.
+        # Uploads are copied. Their paths permit reading them, and all users see the engine's
+        # command line.
         source = None if given.kind == "upload" else local_path(given.url)
         if source is None or not os.path.exists(source):
             continue
@@ -48,7 +49,8 @@ def list_input_mounts(inputs: Iterable[InputSpec]) -> dict[str, str]:
 def _others_can_redirect(path: Path) -> bool:
     trusted = (0, os.geteuid())
     for place in (*reversed(path.parents), path):
-        folder, entry = place.parent.stat(), place.lstat()
+        folder = place.parent.stat()
+        entry = place.lstat()
         is_kept_by_sticky_bit = folder.st_mode & stat.S_ISVTX and entry.st_uid in trusted
         if folder.st_uid not in trusted or (_is_shared(place.parent) and not is_kept_by_sticky_bit):
             return True

@@ -21,9 +21,11 @@ from workers.preparation.context import UnusableJob
 from workers.preparation.input_listing import InputListing
 from workers.storage.folders import CHUNK, local_path, open_folder, read_small_file
 
-ByteCallback = Callable[[int], None]  # is called with the bytes that have arrived; raises to end the copy
+# Is called with the bytes that have arrived; raises to end the copy.
+ByteCallback = Callable[[int], None]
 CopyTask = Callable[[ByteCallback], None]
-VERSIONS = ("md5Hash", "crc32c", "ETag", "etag", "blob_id", "mtime", "LastModified", "last_modified")  # those of the content first
+# Those of the content first.
+VERSIONS = ("md5Hash", "crc32c", "ETag", "etag", "blob_id", "mtime", "LastModified", "last_modified")
 S3 = ("s3://", "s3a://")
 S3_RANGES = 16  # at a time, over all files; s3fs holds each in memory, 50 MiB
 S3_OPTIONS = {
@@ -58,8 +60,11 @@ class _PathSource:
     """A folder or a file, by path or URL."""
 
     def __init__(self, url: str, options: Mapping[str, str]) -> None:
-        self.in_place, self._url, self._options = local_path(url), url, options
-        self._is_file, self._total = False, 0
+        self.in_place = local_path(url)
+        self._url = url
+        self._options = options
+        self._is_file = False
+        self._total = 0
 
     @cached_property
     def _remote(self) -> tuple[Any, str]:
@@ -75,7 +80,8 @@ class _PathSource:
             found = filesystem.find(top, detail=True)
         except FileNotFoundError:
             return {}
-        found = {path: info for path, info in found.items() if not path.endswith("/")}  # such objects only mark folders
+        # Such objects only mark folders.
+        found = {path: info for path, info in found.items() if not path.endswith("/")}
         self._is_file = list(found) == [top]
         if self._is_file:
             return {top.rpartition("/")[2]: _facts(filesystem.info(top))}
@@ -90,7 +96,8 @@ class _PathSource:
         filesystem, top = self._remote
         options = {"max_concurrency": max(1, S3_RANGES * facts[0] // self._total)} if self._url.startswith(S3) else {}
         filesystem.get_file(top if self._is_file else f"{top}/{path}", str(target), callback=_CopyProgress(advance), **options)
-        if (size := target.stat().st_size) != facts[0]:
+        size = target.stat().st_size
+        if size != facts[0]:
             raise OSError(f"{size} bytes of {path!r} arrived instead of {facts[0]}")
 
 
@@ -110,7 +117,8 @@ class _OutputSource(_PathSource):
         for path in sorted(stored.keys() | (found.keys() if self.in_place else ())):
             if path not in found or path not in stored or found[path][0] != stored[path][0]:
                 raise self._damaged(path)
-            if self.in_place and (self.in_place / path).stat().st_mtime >= written_at:  # another job may have written to it
+            # Another job may have written to it.
+            if self.in_place and (self.in_place / path).stat().st_mtime >= written_at:
                 self._verify(path, self.in_place / path, stored[path][1])
         return stored
 
@@ -136,7 +144,8 @@ class _UploadSource:
     in_place: Path | None = None
 
     def __init__(self, url: str) -> None:
-        self._folder, self._id = open_folder(url), url.rpartition("/")[2]
+        self._folder = open_folder(url)
+        self._id = url.rpartition("/")[2]
 
     def _manifest(self) -> upload_manifest.UploadManifest:
         data = read_small_file(self._folder, upload_manifest.MANIFEST, upload_manifest.MAX_MANIFEST)

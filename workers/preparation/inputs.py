@@ -79,13 +79,17 @@ def _checked_listing(preparation: PreparationContext, given: InputSpec, source: 
     """Return the files of an input. The first node to get here records them for all nodes and attempts."""
     url = preparation.spec.storage_url
     _wait(preparation, [call := start_thread(source.listing)])
-    if isinstance(error := call.exception(), PermissionError):
-        kind = UnusableJob if _record(url, given) is None else CannotPrepare  # another node has read it, so this one may lack a login
+    error = call.exception()
+    if isinstance(error, PermissionError):
+        # Another node has read it, so this one may lack a login.
+        kind = UnusableJob if _record(url, given) is None else CannotPrepare
         raise kind(f"cannot read {given.url}: {error}; give the nodes access to it") from error
-    listing, recorded = call.result(), _record(url, given)
+    listing = call.result()
+    recorded = _record(url, given)
     if not listing and recorded is None:
         raise UnusableJob(f"{given.url} does not exist or has no files; correct it, or make it available on all nodes")
-    if not listing and source.in_place:  # another node has seen it, so a disk may not be mounted here
+    # Another node has seen it, so a disk may not be mounted here.
+    if not listing and source.in_place:
         raise CannotPrepare(f"{given.url} has no files on this node, but had {len(recorded or ())} at the job's first start; mount it")
     if recorded is None:
         try:
@@ -99,7 +103,8 @@ def _checked_listing(preparation: PreparationContext, given: InputSpec, source: 
 
 
 def _require_same(given: InputSpec, recorded: InputListing, listing: InputListing) -> None:
-    if (changed := describe_difference(recorded, listing)) is not None:
+    changed = describe_difference(recorded, listing)
+    if changed is not None:
         raise ChangedInput(
             f"{given.url} has changed since the job first started: {changed}. KeepStep does not resume on other data. "
             "Run `keepstep retry` to continue with the data as it is then"
@@ -134,13 +139,15 @@ def _ensure_cached(preparation: PreparationContext, given: InputSpec, source: In
         if (folder / "stamp").is_file() and (folder / "files").is_dir() and (folder / "stamp").read_text() == _stamp(folder / "files"):
             break
         preparation.log(f"a program has changed the copy in {folder}, so this job gets another one")
-    make_private(links := user_folder(LINKS))
+    links = user_folder(LINKS)
+    make_private(links)
     with (links / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         for link in links.iterdir():
             if not link.exists():  # the cache has deleted its copy
                 link.unlink()
-        _link(ours := links / f"{preparation.spec.job_id}.{given.name}", folder / "files")
+        ours = links / f"{preparation.spec.job_id}.{given.name}"
+        _link(ours, folder / "files")
     return ours
 
 
@@ -153,12 +160,14 @@ def _copy(preparation: PreparationContext, given: InputSpec, source: InputSource
     check_paths(listing)  # the record proves nothing, because others can write it
     total = _total(listing)
     preparation.cache.evict(total)
-    if (free := shutil.disk_usage(folder).free) < total:
+    free = shutil.disk_usage(folder).free
+    if free < total:
         remedy = f"free some space, or set {ROOT} on the node to a larger disk"
         raise CannotPrepare(
             f"it has {format_mib_or_gib(total)}, but only {format_mib_or_gib(free)} are free in {preparation.cache.root}; {remedy}"
         )
-    into = folder / uuid.uuid4().hex  # so that a thread of a failed copy cannot write into the next one
+    # So that a thread of a failed copy cannot write into the next one.
+    into = folder / uuid.uuid4().hex
     for path in listing:
         preparation.check()
         (into / path).parent.mkdir(parents=True, exist_ok=True)
@@ -166,10 +175,12 @@ def _copy(preparation: PreparationContext, given: InputSpec, source: InputSource
     try:
         _run(preparation, source.tasks(listing, into), f"copying inputs/{given.name}", total)
     except OSError:
-        _require_same(given, listing, source.listing())  # a file that changed is the better explanation
+        # A file that changed is the better explanation.
+        _require_same(given, listing, source.listing())
         raise
     _require_same(given, listing, source.listing())  # else the copy may mix old and new data
-    set_writable(files := into.rename(folder / "files"), False)
+    files = into.rename(folder / "files")
+    set_writable(files, False)
     (folder / "stamp").write_text(_stamp(files))
 
 

@@ -19,7 +19,8 @@ from workers.preparation.context import CannotPrepare, PreparationContext, Unusa
 from workers.preparation.uv import UvRunner, end_search_at
 
 OLDEST = (3, 10)
-# A runtime keeps the installed versions of these modules if it can. In a conflict, the first ones win.
+# A runtime keeps the installed versions of these modules if it can. In a conflict, the first ones
+# win.
 FRAMEWORK_MODULES = (
     "torch",
     "tensorflow",
@@ -171,7 +172,8 @@ def write_stand_ins(base: BaseInterpreter, packages: dict[str, Distribution], fo
         lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {metadata['Version']}"]
         lines += [f"Provides-Extra: {extra}" for extra in metadata.get_all("Provides-Extra") or ()]
         requirements = package.requires or []
-        if name.replace("-", "_") in base.frameworks:  # or uv would replace it for a conflict that the job has not caused
+        # Or uv would replace it for a conflict that the job has not caused.
+        if name.replace("-", "_") in base.frameworks:
             requirements = [text for text in requirements if _is_met_or_optional(text, packages)]
         lines += [f"Requires-Dist: {text}" for text in requirements]
         with zipfile.ZipFile(folder / f"{stem}-py3-none-any.whl", "w") as wheel:

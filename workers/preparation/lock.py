@@ -59,7 +59,8 @@ class PackageLock:
 
 def parse_uv_lock(text: str, python: str, available: Mapping[str, str], code: str) -> PackageLock:
     """Convert uv's result. ``available``: versions of the packages that can be inherited. ``code``: the folder in which uv ran."""
-    packages, inherited = [], {}
+    packages = []
+    inherited = {}
     for package in tomllib.loads(text).get("packages", []):
         is_own = bool(package.keys() & {"archive", "directory", "vcs"})
         for file in _files(package):

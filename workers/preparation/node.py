@@ -31,13 +31,16 @@ def _inputs(preparation: PreparationContext, is_first: bool) -> None:
 
 
 def _runtime(preparation: PreparationContext, is_first: bool) -> PreparedRuntime:
-    if (wanted := preparation.spec.runtime) is None:
+    wanted = preparation.spec.runtime
+    if wanted is None:
         return NODE_RUNTIME
-    from workers.preparation.environment import prepare_runtime  # most jobs need none of its imports
+    # Most jobs need none of its imports.
+    from workers.preparation.environment import prepare_runtime
 
     try:
         return prepare_runtime(preparation, wanted, is_first)
     except UnusableJob as error:
-        if preparation.spec.first_generation > 0:  # other nodes have built it, so the job is not at fault
+        # Other nodes have built it, so the job is not at fault.
+        if preparation.spec.first_generation > 0:
             raise CannotPrepare(str(error)) from error
         raise

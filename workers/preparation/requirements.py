@@ -33,9 +33,11 @@ class JobRequirements:
 
     def note(self, line: str) -> None:
         """Remember what uv does not carry from a requirement into its lock."""
-        if name := re.match(r"\s*([A-Za-z0-9][\w.-]*)", line):
+        name = re.match(r"\s*([A-Za-z0-9][\w.-]*)", line)
+        if name:
             self.names.add(canonicalize_name(name[1]))
-            if hashes := re.findall(r"--hash[= ]sha256:(\w+)", line):
+            hashes = re.findall(r"--hash[= ]sha256:(\w+)", line)
+            if hashes:
                 self.hashes.setdefault(canonicalize_name(name[1]), set()).update(hashes)
         elif index := re.match(r"\s*(?:-i|--index-url|--extra-index-url)[= ]\s*(\S*\$\{\S+)", line):
             self.indexes.append(index[1])
@@ -49,7 +51,8 @@ def collect_requirements(runtime: RuntimeSpec, uv: UvRunner, interpreter: BaseIn
     if runtime.project is not None:
         _add_project(wanted, code / runtime.project, interpreter)
     if runtime.requirements is not None:
-        if not (file := code / runtime.requirements).is_file():
+        file = code / runtime.requirements
+        if not file.is_file():
             raise UnusableJob(
                 f"runtime.requirements: {runtime.requirements} is not among the uploaded files; give a path below working_dir"
             )
@@ -62,7 +65,8 @@ def _note_file(wanted: JobRequirements, file: Path, seen: set[Path]) -> None:
     if file.is_file() and file.resolve() not in seen:
         seen.add(file.resolve())
         for line in re.sub(r"\\\r?\n", " ", file.read_text(errors="replace")).splitlines():
-            if nested := re.match(r"\s*(?:-r|--requirement)[= ]?\s*(\S+)", line):
+            nested = re.match(r"\s*(?:-r|--requirement)[= ]?\s*(\S+)", line)
+            if nested:
                 _note_file(wanted, file.parent / nested[1], seen)
             wanted.note(line.partition(" #")[0])
 
@@ -87,11 +91,13 @@ def _add_project(wanted: JobRequirements, project: Path, interpreter: BaseInterp
     _check_current(tomllib.loads((project / "pyproject.toml").read_text()), packages)
     for package in packages:
         files = [*package.get("wheels", ()), package.get("sdist", {})]
-        if hashes := {file["hash"].removeprefix("sha256:") for file in files if file.get("hash", "").startswith("sha256:")}:
+        hashes = {file["hash"].removeprefix("sha256:") for file in files if file.get("hash", "").startswith("sha256:")}
+        if hashes:
             wanted.hashes.setdefault(package["name"], set()).update(hashes)
     for url in sorted({package["source"].get("registry", _PYPI) for package in packages} - {_PYPI}):
         wanted.lines.append(f"--extra-index-url {url}" if "://" in url else f"--find-links {project / url}")
-        wanted.env["UV_INDEX_STRATEGY"] = "unsafe-best-match"  # the first index may lack a version; the hashes keep this safe
+        # The first index may lack a version; the hashes keep this safe.
+        wanted.env["UV_INDEX_STRATEGY"] = "unsafe-best-match"
 
 
 def _check_current(project: dict[str, Any], packages: list[dict[str, Any]]) -> None:

@@ -27,10 +27,14 @@ from workers.preparation.uv import UvRunner, end_search_at
 from workers.storage.folders import open_folder, read_small_file
 
 LARGEST_LOCK = 32 << 20
-FIRST_NODE_S = 120.0  # the others wait this long for its lock, so that a thousand nodes do not ask the index at once
-POLL_S, LONGEST_POLL_S = 0.01, 2.0
+# The others wait this long for its lock, so that a thousand nodes do not ask the index at once.
+FIRST_NODE_S = 120.0
+POLL_S = 0.01
+LONGEST_POLL_S = 2.0
 REUSE_S = 600.0  # equal jobs share a resolution for at most this long
-STAND_INS, EXCLUDED = "installed", "excluded.txt"  # beside the copy of the code
+# Beside the copy of the code.
+STAND_INS = "installed"
+EXCLUDED = "excluded.txt"
 OF_KEEPSTEP = ("numpy>=1.23", "xxhash>=3")  # what a rank imports; it gets the node's own KeepStep
 
 
@@ -38,8 +42,10 @@ def resolve_job_lock(
     preparation: PreparationContext, uv: UvRunner, runtime: RuntimeSpec, is_first: bool, of_image: BaseInterpreter | None
 ) -> tuple[PackageLock, BaseInterpreter]:
     """Return the job's lock and this node's interpreter for it. ``is_first``: of the nodes. Raises CannotPrepare, errors of storage."""
-    url, interpreter = preparation.spec.storage_url, of_image
-    if (found := _read_lock(url) or (None if is_first else _wait_for_lock(preparation))) is None:
+    url = preparation.spec.storage_url
+    interpreter = of_image
+    found = _read_lock(url) or (None if is_first else _wait_for_lock(preparation))
+    if found is None:
         interpreter = of_image or find_interpreter(preparation, uv, runtime.python)
         open_folder(url).create(lock.NAME, _reuse_or_resolve(preparation, uv, runtime, interpreter).text.encode())
         found = _read_lock(url)
@@ -79,7 +85,8 @@ def _reuse_or_resolve(preparation: PreparationContext, uv: UvRunner, runtime: Ru
 
     def make(folder: Path) -> None:
         preparation.begin("choosing the versions of its packages")
-        with tempfile.TemporaryDirectory(dir=folder) as scratch:  # not below /tmp: see cache.default_root
+        # Not below /tmp: see cache.default_root.
+        with tempfile.TemporaryDirectory(dir=folder) as scratch:
             (folder / lock.NAME).write_text(_resolve(preparation, uv, runtime, interpreter, earlier, Path(scratch).resolve()).text)
 
     name = f"lock-{hashlib.sha256(repr((asked, given)).encode()).hexdigest()[:32]}"
@@ -95,7 +102,8 @@ def _resolve(
     earlier: PackageLock | None,
     scratch: Path,
 ) -> PackageLock:
-    spec, code = preparation.spec, scratch / "code"
+    spec = preparation.spec
+    code = scratch / "code"
     code.mkdir()
     end_search_at(scratch)
     bundle.unpack_bundle(spec.bundle_url if runtime.reads_code else None, code)
@@ -107,19 +115,22 @@ def _resolve(
     (scratch / EXCLUDED).write_text("\n".join(["keepstep", "keepstep-server", *without_metadata]))
     write_stand_ins(interpreter, installed, scratch / STAND_INS)
     available = {name: str(Version(package.version)) for name, package in installed.items()}
-    preferred = available | (earlier.versions if earlier else {})  # a retry keeps the versions of its parent
+    # A retry keeps the versions of its parent.
+    preferred = available | (earlier.versions if earlier else {})
     kept = [name for name in frameworks if name in available and preferred[name] == available[name]]
     resolve = partial(_compile, uv, wanted, interpreter, available, earlier, code)
     found, kept = _keep_installed(kept, resolve, preparation.log)
     warnings = _find_held_back(found, wanted, resolve) if kept else []
-    if more := _fit_leftovers(uv, replace(found, indexes=wanted.indexes), interpreter, installed, code):
+    more = _fit_leftovers(uv, replace(found, indexes=wanted.indexes), interpreter, installed, code)
+    if more:
         wanted.lines += more
         try:
             found = resolve(kept)
         except UnusableJob:
             warnings.append(f"The job's packages may fail without {', '.join(more)}, which KeepStep cannot install. If so, don't inherit")
     warnings += conflicts.describe_broken(found, installed)
-    if name := lock.keep_allowed_files(found, wanted.hashes):
+    name = lock.keep_allowed_files(found, wanted.hashes)
+    if name:
         raise UnusableJob(f"runtime: the index has no file of {name} with a hash that your requirements allow; check where it comes from")
     sources = sorted(
         {
@@ -134,7 +145,8 @@ def _resolve(
 
 def _missing_frameworks(framework: str, asked: set[str], importable: list[str]) -> list[str]:
     """Return the packages that the job's framework needs, and that the job has not asked for."""
-    row, missing = FRAMEWORKS[framework], []
+    row = FRAMEWORKS[framework]
+    missing = []
     for package in filter(None, (row.module, *row.packages)):
         names = (package, f"{package}-cpu", f"{package}-rocm", f"pytorch-{package}")
         if asked.isdisjoint(names):
@@ -201,9 +213,11 @@ def _compile(
 ) -> PackageLock:
     """``available``: the versions of the installed packages. Those in ``kept`` must stay, and the others are preferred."""
     tested = {name.replace("_", "-"): f"{version}.0" for name, version in TESTED.items()}
-    stand_ins, excluded = code.parent / STAND_INS, code.parent / EXCLUDED
+    stand_ins = code.parent / STAND_INS
+    excluded = code.parent / EXCLUDED
     (code / ".keepstep.kept").write_text("".join(f"{name}=={available[name]}\n" for name in kept))
-    (code / "uv.toml").write_text("")  # the job's own would count only if its code happens to be unpacked
+    # The job's own would count only if its code happens to be unpacked.
+    (code / "uv.toml").write_text("")
     (code / ".keepstep.in").write_text("\n".join([*wanted.lines, *OF_KEEPSTEP, "-c .keepstep.kept"]))
     (code / lock.NAME).write_text(lock.format_preferences(tested | available, earlier and lock.with_secrets(earlier, uv.secrets)))
     env = wanted.env | {"UV_FIND_LINKS": ",".join(filter(None, (stand_ins.as_uri(), uv.variables.get("UV_FIND_LINKS"))))}

@@ -32,7 +32,8 @@ class PreparedRuntime:
         if self.image_env is None:
             return dict(given)
         passed = {name: value for name, value in given.items() if self.hidden.get(name) != value}
-        return {**self.image_env, "HOME": given["TMPDIR"], **passed}  # the image's own home is read-only
+        # The image's own home is read-only.
+        return {**self.image_env, "HOME": given["TMPDIR"], **passed}
 
     def command(self, *arguments: str) -> list[str]:
         """Return the command that runs Python with these arguments."""
@@ -41,7 +42,8 @@ class PreparedRuntime:
     @property
     def key(self) -> str:
         """A short name that equal runtimes share."""
-        prefix = self.container.command if self.container else self.prefix  # the latter names a file of one attempt
+        # The latter names a file of one attempt.
+        prefix = self.container.command if self.container else self.prefix
         return blake2b(repr((prefix, self.python, sorted(self.env.items()))).encode(), digest_size=6).hexdigest()
 
 

@@ -17,7 +17,8 @@ from workers.preparation import lock
 from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
 
 SHOWN = 1500  # characters of the output in an error
-# pip's setting -> uv's variable, what separates its values there, and other variables that mean the same.
+# pip's setting -> uv's variable, what separates its values there, and other variables that mean the
+# same.
 _FROM_PIP = {
     "index-url": ("UV_INDEX_URL", " ", ("UV_DEFAULT_INDEX",)),
     "extra-index-url": ("UV_EXTRA_INDEX_URL", " ", ("UV_INDEX",)),
@@ -38,9 +39,11 @@ def index_variables(node: Mapping[str, str], job: Mapping[str, str]) -> dict[str
     for env, files in ((node, _pip_files(node)), (job, {})):
         own = {name: value for name, value in env.items() if name.startswith("UV_") or name == "SSL_CERT_FILE"}
         for setting, (name, separator, aliases) in _FROM_PIP.items():
-            if value := env.get(f"PIP_{setting.upper().replace('-', '_')}") or files.get(setting):
+            value = env.get(f"PIP_{setting.upper().replace('-', '_')}") or files.get(setting)
+            if value:
                 found = _without(found, aliases) | {name: separator.join(value.split())}
-                if setting == "extra-index-url":  # pip takes the best version of all indexes, uv only looks at the first
+                # pip takes the best version of all indexes, uv only looks at the first.
+                if setting == "extra-index-url":
                     found.setdefault("UV_INDEX_STRATEGY", "unsafe-best-match")
             if own.keys() & {name, *aliases}:
                 found = _without(found, (name, *aliases))
@@ -56,7 +59,8 @@ def _without(variables: Mapping[str, str], names: tuple[str, ...]) -> dict[str, 
 
 def _pip_files(env: Mapping[str, str]) -> dict[str, str]:
     """Return the settings in pip's files. See https://pip.pypa.io/en/stable/topics/configuration/ for their order."""
-    home, own = env.get("HOME", "/nonexistent"), env.get("PIP_CONFIG_FILE", "")
+    home = env.get("HOME", "/nonexistent")
+    own = env.get("PIP_CONFIG_FILE", "")
     system = [f"{folder}/pip/pip.conf" for folder in env.get("XDG_CONFIG_DIRS", "/etc/xdg").split(":")]
     user = [f"{home}/.pip/pip.conf", f"{env.get('XDG_CONFIG_HOME', f'{home}/.config')}/pip/pip.conf"]
     parser = configparser.RawConfigParser(strict=False)
@@ -78,7 +82,10 @@ class UvRunner:
     """``variables``: those that decide which packages it finds. ``prefix``: runs it in a container. ``cache``: name of its own."""
 
     def __init__(self, preparation: PreparationContext, prefix: tuple[str, ...] = (), cache: str = "uv") -> None:
-        self._preparation, self.prefix, self._cache, self.program = preparation, prefix, cache, find_uv_bin()
+        self._preparation = preparation
+        self.prefix = prefix
+        self._cache = cache
+        self.program = find_uv_bin()
         self.secrets = dict(sorted(preparation.secrets.items()))
         self.variables = index_variables(preparation.env, preparation.job_variables)
 

@@ -42,7 +42,8 @@ def prepare_working_dir(storage_url: str, job_id: str, bundle_url: str | None, o
         if local_path(storage_url) is None:
             make_private(home.parent)
         _make_home(home, storage_url)
-        if planted := explain_planted(home):
+        planted = explain_planted(home)
+        if planted:
             raise UnusableJob(f"{planted}; choose another storage")
         folder = LocalFolder(home)
         if folder.stat("work") is None:

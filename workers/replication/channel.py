@@ -67,7 +67,8 @@ class PeerChannel:
         name_length, length = _LENGTHS.unpack(self.receive_bytes(_LENGTHS.size))
         if length > LARGEST_MESSAGE:
             raise ConnectionError(f"a message has {length} bytes, but the limit is {LARGEST_MESSAGE}")
-        name, body = self.receive_bytes(name_length).decode(errors="replace"), self.receive_bytes(length)
+        name = self.receive_bytes(name_length).decode(errors="replace")
+        body = self.receive_bytes(length)
         if name == _REFUSAL:
             raise StateError(body.decode(errors="replace"))
         with contextlib.suppress(KeyError, ValidationError):
@@ -84,7 +85,8 @@ class PeerChannel:
         end = start + size
         with _as_connection_error():
             while start < end:
-                if not (count := os.sendfile(self._socket.fileno(), file, start, end - start)):
+                count = os.sendfile(self._socket.fileno(), file, start, end - start)
+                if not count:
                     raise ConnectionError("the file was truncated while it was sent")
                 start += count
 
@@ -104,7 +106,8 @@ class PeerChannel:
         """Fill ``target``."""
         with _as_connection_error():
             while target:
-                if not (count := self._socket.recv_into(target, 0, socket.MSG_WAITALL)):
+                count = self._socket.recv_into(target, 0, socket.MSG_WAITALL)
+                if not count:
                     raise ConnectionError("the other node closed the connection")
                 target = target[count:]
 

@@ -34,7 +34,8 @@ def list_copies(shm: Path) -> tuple[SnapshotCopy, ...]:
 
 def store_local_state(shm: Path, header: SlotHeader, data: bytes) -> None:
     """Store the own arrays and description of another node's rank, unless they are damaged or there is a copy. Raises OSError."""
-    path, view = copy_path(shm, header.rank, header.step), memoryview(data)
+    path = copy_path(shm, header.rank, header.step)
+    view = memoryview(data)
     part = SlotSection(path.name, view[: header.own_arrays], view[header.own_arrays :])
     if path.exists() or not part.matches_checksum(header.own_xxh3):
         return

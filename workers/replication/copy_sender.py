@@ -30,9 +30,12 @@ from workers.system.descriptors import closing_fd
 
 LONG_STEP_S = 1.0  # each step of this length is copied
 SHARE = 0.1  # of the time in which shorter steps are being sent
-SKIPPING_SHARE = 0.25  # of the time in which ranks with long steps may skip snapshots for a slow transfer
+# Of the time in which ranks with long steps may skip snapshots for a slow transfer.
+SKIPPING_SHARE = 0.25
 SILENCE_S = 5.0
-SLOWEST_BYTES_PER_S, LONGEST_S = 50e6, 100.0  # of a transfer; the rounds wait no longer
+# Of a transfer; the rounds wait no longer.
+SLOWEST_BYTES_PER_S = 50e6
+LONGEST_S = 100.0
 LAG_S = 10.0  # by which a first transfer may fall behind the pace that it needs
 ASIDE_BYTES = 32 << 20  # of all ranks
 PIECE_BYTES = 8 << 20  # between two looks at the slot and the clock
@@ -77,8 +80,13 @@ class CopySender:
         progress: Callable[[], int],
         overtaken: Callable[[], object],
     ) -> None:
-        self._shm, self._seat, self._holder, self._rounds, self._progress = shm, seat, holder, rounds, progress
-        self.step, self.step_s = 0, 0.0
+        self._shm = shm
+        self._seat = seat
+        self._holder = holder
+        self._rounds = rounds
+        self._progress = progress
+        self.step = 0
+        self.step_s = 0.0
         self.problem: str | None = None
         self._overtaken = overtaken
         self._failures = 0
@@ -90,7 +98,8 @@ class CopySender:
 
     def end(self) -> None:
         self._ended.set()
-        if channel := self._channel:
+        channel = self._channel
+        if channel:
             channel.interrupt()
 
     def _run(self) -> None:
@@ -130,7 +139,8 @@ class CopySender:
         if self._progress() <= max(self._seat.restored, self.step):
             return 0
         common = set.intersection(*({h.step for *_, h in iter_headers(self._shm, [rank]) if h.complete} for rank in self._seat.ranks))
-        if (rounds := self._rounds()) and (call := rounds.call):
+        rounds = self._rounds()
+        if rounds and (call := rounds.call):
             common &= {call.verdict.agreed}
         return max(common, default=0)
 
@@ -143,7 +153,8 @@ class CopySender:
             yield channel
 
     def _send_newest(self) -> None:
-        with self._connect() as channel, contextlib.ExitStack() as stack:  # connect first, so that a frozen holder delays no round
+        # Connect first, so that a frozen holder delays no round.
+        with self._connect() as channel, contextlib.ExitStack() as stack:
             rounds = self._rounds()
             held = stack.enter_context(rounds.holding()) if rounds else 0
             step = held or self._find_newest()
@@ -172,7 +183,8 @@ class CopySender:
         """Send those that begin or end at ``step``. Return whether each rank had one that begins there."""
         is_complete = True
         for rank in self._seat.ranks:
-            sketches, stages = read_sketches(self._shm, rank), b""
+            sketches = read_sketches(self._shm, rank)
+            stages = b""
             with contextlib.suppress(OSError):
                 stages = read_rank_file(NodeFiles(self._shm).stages(rank))
             packed = [sketch.pack() for base, sketch in sketches.items() if step in (base, sketch.header.step)]
@@ -193,7 +205,8 @@ def _answer_reads(channel: PeerChannel, snapshots: Sequence[_OutgoingSnapshot], 
     """Give up early on a first transfer that cannot finish in time, because ranks skip snapshots for it. Raises StateError, OSError."""
     total = sum(snapshot.header.end for snapshot in snapshots)
     limit_s = min(LONGEST_S, SILENCE_S + total / SLOWEST_BYTES_PER_S)
-    begun, sent = time.monotonic(), 0
+    begun = time.monotonic()
+    sent = 0
     while isinstance(request := _receive_request(channel, snapshots), ReadRange):
         snapshot = snapshots[request.address.rank]
         for start, size in list_extents(snapshot.header, request.address.part, request.start, request.size):

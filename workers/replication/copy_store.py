@@ -78,7 +78,10 @@ class CopyStore:
     ``step_bytes``: the most that one step may take. The job writes the headers of an offer, and often no cgroup limits a holder."""
 
     def __init__(self, shm: Path, make_folder: Callable[[], None], changed: Callable[[], object], step_bytes: float = math.inf) -> None:
-        self._shm, self._files, self._make_folder, self._changed = shm, NodeFiles(shm), make_folder, changed
+        self._shm = shm
+        self._files = NodeFiles(shm)
+        self._make_folder = make_folder
+        self._changed = changed
         self._step_bytes = step_bytes
         self._writing = threading.Lock()
         self._channel: PeerChannel | None = None  # of the newest offer
@@ -112,7 +115,8 @@ class CopyStore:
 
     def _taking_over(self, channel: PeerChannel | None) -> threading.Lock:
         """Interrupt the transfer in progress, and return the lock that it holds."""
-        before, self._channel = self._channel, channel
+        before = self._channel
+        self._channel = channel
         if before is not None and before is not channel:
             before.interrupt()
         return self._writing
@@ -130,14 +134,16 @@ class CopyStore:
     def _take(self, offer: CopyOffer, channel: PeerChannel) -> int:
         """Return the newest step that it has afterward."""
         self._make_folder()
-        step, arriving = offer.headers[0].step, self._files.arriving_copy()
+        step = offer.headers[0].step
+        arriving = self._files.arriving_copy()
         kept = [held for held in self.list_steps() if not self._is_discarded(held, offer)][-1:]
         self._require_room(offer, kept)
         if kept and kept[0] >= step:
             return kept[0]
         self._recycle(kept)
         self._shrink_files(offer)
-        fetcher, sources = SnapshotFetcher(self._shm), [_OfferSource(offer, channel)]
+        fetcher = SnapshotFetcher(self._shm)
+        sources = [_OfferSource(offer, channel)]
         for rank in range(len(offer.headers)):
             fetcher.overwrite(slot_path(arriving, rank, 0), FetchRequest(step, len(offer.headers), rank, sources, sources))
         arriving.rename(self._files.copies(step))

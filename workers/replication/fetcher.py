@@ -42,7 +42,8 @@ from workers.replication.sources import SectionAddress, SnapshotSource
 UNREACHABLE_S = 30.0  # how long we retry an unreachable source
 RETRY_S = 0.5
 MAPPED_BYTES = 64 * BLOCK  # at a time
-RECHECKED = 1 / 16  # of the blocks that ``overwrite`` keeps, so that damage to a frozen array does not last
+# Of the blocks that ``overwrite`` keeps, so that damage to a frozen array does not last.
+RECHECKED = 1 / 16
 
 T = TypeVar("T")
 
@@ -75,7 +76,8 @@ class SnapshotFetcher:
     Their threads call ``wrote`` with the bytes of each write."""
 
     def __init__(self, shm: Path, wrote: Callable[[int], None] = lambda count: None) -> None:
-        self._shm, self._wrote = shm, wrote
+        self._shm = shm
+        self._wrote = wrote
         self._cancelled = threading.Event()
         self._files: list[_CancellableFile] = []
         self._sizes: dict[Path, int] = {}  # that the files will have
@@ -106,7 +108,8 @@ class SnapshotFetcher:
 
     def overwrite(self, path: Path, wanted: FetchRequest) -> None:
         """Turn a verified copy of any step, if there is one, into the wanted snapshot. Blocks with the same checksum stay."""
-        before, header = read_header(path) or NOTHING, self._fetch_header(wanted, 0)
+        before = read_header(path) or NOTHING
+        header = self._fetch_header(wanted, 0)
         self._files.append(file := _CancellableFile(self._cancelled, self._wrote))
         with file.opened(path, header):
             own, shared = (_PartInFile(file, header, wanted.address(part)) for part in (SectionKind.OWN, SectionKind.SHARED))
@@ -175,7 +178,10 @@ class _CancellableFile:
     """A file that changes only under ``lock``, and never after ``cancelled`` is set."""
 
     def __init__(self, cancelled: threading.Event, wrote: Callable[[int], None]) -> None:
-        self.lock, self._cancelled, self._wrote, self._fd = threading.Lock(), cancelled, wrote, -1
+        self.lock = threading.Lock()
+        self._cancelled = cancelled
+        self._wrote = wrote
+        self._fd = -1
 
     @contextlib.contextmanager
     def opened(self, path: Path, header: SlotHeader) -> Iterator[None]:
@@ -185,7 +191,8 @@ class _CancellableFile:
         try:
             if header.state == WRITING:
                 self.write(header.pack(), 0)
-            elif header.complete and os.fstat(self._fd).st_size < header.end:  # a hole in a slot could give its rank SIGBUS
+            elif header.complete and os.fstat(self._fd).st_size < header.end:
+                # A hole in a slot could give its rank SIGBUS.
                 with self._unless_cancelled():
                     os.posix_fallocate(self._fd, 0, header.end)
             yield
@@ -224,12 +231,15 @@ class _PartInFile:
     """One part of a file, and which of its bytes are still missing."""
 
     def __init__(self, file: _CancellableFile, header: SlotHeader, address: SectionAddress) -> None:
-        self._file, self._header, self.address = file, header, address
+        self._file = file
+        self._header = header
+        self.address = address
         self._image, self._description = header.sections(address.part)
         self._size = self._image.stop - self._image.start
         self._is_new = not (header.complete or (header.state == OWN_ONLY and address.part is SectionKind.OWN))
         self._buffer = memoryview(bytearray(min(BLOCK, self._size)))
-        self._text = memoryview(bytearray(self._description.stop - self._description.start))  # it begins with the blocks' checksums
+        # It begins with the blocks' checksums.
+        self._text = memoryview(bytearray(self._description.stop - self._description.start))
         self._described = False
         self._missing = set(range(0, self._size, BLOCK))  # first bytes of blocks
         self._inherited = b""  # the description of the image that the file had in this place
@@ -274,7 +284,8 @@ class _PartInFile:
         in_place = self._file.map_blocks(self._image.start + starts[0], size) if self._inherited else None
         with source.read(self.address, starts[0], size) as fill:
             for at in starts:
-                fill(block := next(in_place) if in_place else self._buffer[: self._size - at])
+                block = next(in_place) if in_place else self._buffer[: self._size - at]
+                fill(block)
                 if matches_checksums(block, self._text, at):
                     if not in_place:
                         self._file.write(block, self._image.start + at)

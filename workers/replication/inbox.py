@@ -23,12 +23,14 @@ from workers.system.private_files import is_own_folder, remove_own
 class SnapshotInbox:
     def __init__(self, shm: Path | None = None) -> None:
         self._shm = shm
-        self._received: dict[int, deque[tuple[SlotHeader, bytes]]] = defaultdict(lambda: deque(maxlen=SLOTS))  # by rank
+        # By rank.
+        self._received: dict[int, deque[tuple[SlotHeader, bytes]]] = defaultdict(lambda: deque(maxlen=SLOTS))
         self._arrived_at: dict[int, float] = {}
 
     def newest(self, rank: int, generation: int) -> tuple[int, float]:
         """Return the newest step that ``rank`` has sent in ``generation``, and the monotonic time of its arrival. Both are 0 if none."""
-        header = messages[-1][0] if (messages := self._received.get(rank)) else None
+        messages = self._received.get(rank)
+        header = messages[-1][0] if messages else None
         return (header.step, self._arrived_at[rank]) if header and header.generation == generation else (0, 0.0)
 
     def take(self, generation: int) -> list[tuple[SlotHeader, bytes]]:
@@ -45,7 +47,8 @@ class SnapshotInbox:
             data = await reader.readexactly(header.own_bytes)
             self._received[header.rank].append((header, data))
             self._arrived_at[header.rank] = time.monotonic()
-            if self._shm is not None and is_own_folder(self._shm.parent):  # after a cleaning, another user may hold its name
+            # After a cleaning, another user may hold its name.
+            if self._shm is not None and is_own_folder(self._shm.parent):
                 _write_backup(self._shm, header, data)
 
 
@@ -55,7 +58,8 @@ def read_backups(shm: Path, generation: int) -> list[tuple[SlotHeader, bytes]]:
     for path in _list_backups(shm):
         with contextlib.suppress(OSError):
             message = read_rank_file(path, PACKED_HEADER + MAX_BYTES)
-            if (header := parse_header(message)) and header.sound and header.generation == generation:
+            header = parse_header(message)
+            if header and header.sound and header.generation == generation:
                 found.append((header, message[PACKED_HEADER : PACKED_HEADER + header.own_bytes]))
     return found
 
@@ -65,6 +69,7 @@ def _list_backups(shm: Path) -> list[Path]:
 
 
 def _write_backup(shm: Path, header: SlotHeader, data: bytes) -> None:
-    path, flags = NodeFiles(shm).inbox(header.rank, header.sequence % SLOTS), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
+    path = NodeFiles(shm).inbox(header.rank, header.sequence % SLOTS)
+    flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     with contextlib.suppress(OSError), closing_fd(os.open(path, flags, 0o600)) as file:
         os.pwritev(file, [header.pack(), data], 0)

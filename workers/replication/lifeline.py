@@ -46,7 +46,8 @@ class LifelineWatch:
         port.handle(LifelineRequest, self._watch)
 
     def find_end(self) -> AgentEnd | None:
-        return AgentEnd(ended[0], time.monotonic() - ended[1]) if (ended := self._ended) else None
+        ended = self._ended
+        return AgentEnd(ended[0], time.monotonic() - ended[1]) if ended else None
 
     def _watch(self, lifeline: LifelineRequest, channel: PeerChannel) -> None:
         if channel.await_close():

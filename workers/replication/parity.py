@@ -67,7 +67,10 @@ class ParityWriter:
     def __init__(
         self, shm: Path, members: Sequence[ParityMember] = (), world_size: int = 0, generation: int = 0, restored: int = 0
     ) -> None:
-        self._shm, self._members, self._world_size, self._generation = shm, members, world_size, generation
+        self._shm = shm
+        self._members = members
+        self._world_size = world_size
+        self._generation = generation
         local_ranks = range(max((len(member.ranks) for member in members), default=0))
         self._files = [[ParityFile(NodeFiles(shm).parity(local, slot)) for slot in range(2)] for local in local_ranks]
         self._shape = (world_size, len(members), len(local_ranks))
@@ -75,7 +78,8 @@ class ParityWriter:
         self._channels: set[PeerChannel] = set()
         self._writes: list[futures.Future[None]] = []  # of the newest step, by local rank
         self._interrupted = futures.Future[None]()
-        self._lock = threading.Lock()  # no file or channel is taken after ``interrupt`` has returned
+        # No file or channel is taken after ``interrupt`` has returned.
+        self._lock = threading.Lock()
         self._reserving = threading.Lock()  # or all local ranks would count on the same free memory
 
     def take_over(self, before: ParityWriter, restored: int) -> None:
@@ -87,7 +91,8 @@ class ParityWriter:
         if not (restored and self._files and is_idle and before._shape == self._shape):
             drop_parity(self._shm, lambda head: head.step <= restored)
             return
-        self._files = [[copy.copy(file) for file in pair] for pair in before._files]  # an old round may still call ``free_removed``
+        # An old round may still call ``free_removed``.
+        self._files = [[copy.copy(file) for file in pair] for pair in before._files]
         for path, _, head in iter_parity_files(self._shm):
             if head and head.step > restored:
                 with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
@@ -134,7 +139,8 @@ class ParityWriter:
 
     def _protect(self, step: int, local: int) -> None:
         lower_thread_priority()
-        if (target := self._choose(step, local)) is None:
+        target = self._choose(step, local)
+        if target is None:
             return
         with contextlib.ExitStack() as stack:
             feeds = [stack.enter_context(self._feed(step, local, n)) for n, member in enumerate(self._members) if local < len(member.ranks)]
@@ -158,7 +164,8 @@ class ParityWriter:
     def _prepare(self, local: int, size: int) -> None:
         """Create the other file too. New pages are slow, and ranks skip snapshots during any long round but the first."""
         for other in self._files[local]:
-            with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # the next round reports a lack of room
+            # The next round reports a lack of room.
+            with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
                 with self._lock:
                     self._check()
                     if other.path.exists():
@@ -174,7 +181,8 @@ class ParityWriter:
         if any(head and (head.step, head.world_size, head.ranks) == (step, self._world_size, ranks) for head in heads.values()):
             return None
         ages = {file: (head.step, head.generation) if head else (-1, -1) for file, head in heads.items()}
-        newest = dict(sorted(ages.values()))  # by step; if the groups have changed, the restored step has parity of two generations
+        # By step; if the groups have changed, the restored step has parity of two generations.
+        newest = dict(sorted(ages.values()))
         free = {file: age for file, age in ages.items() if age[0] not in self._kept or age[1] < newest[age[0]]}
         if not free:
             raise StateError(f"the parity of step {step} does not fit, because that of steps {sorted(self._kept)} must stay")
@@ -183,13 +191,15 @@ class ParityWriter:
     @contextlib.contextmanager
     def _feed(self, step: int, local: int, number: int) -> Iterator[_StripeStream]:
         member = self._members[number]
-        address, channel = SectionAddress(step, self._world_size, member.ranks[local], SectionKind.OWN), PeerChannel.open(member.port)
+        address = SectionAddress(step, self._world_size, member.ranks[local], SectionKind.OWN)
+        channel = PeerChannel.open(member.port)
         try:
             with self._lock:
                 self._check()
                 self._channels.add(channel)
             channel.send(ReadRange(address, 0, 0))
-            header = replace(channel.receive(SnapshotFound).header, state=COMPLETE, pinned=False, sequence=0)  # the same on all holders
+            # The same on all holders.
+            header = replace(channel.receive(SnapshotFound).header, state=COMPLETE, pinned=False, sequence=0)
             channel.send(ReadRange(address, header.own_arrays, header.own_text))
             channel.receive(SnapshotFound)
             if xxhash.xxh3_64_intdigest(description := channel.receive_bytes(header.own_text)) != header.own_xxh3:

@@ -145,10 +145,12 @@ class ParityFile:
         elif capacity < status.st_size:
             os.ftruncate(file, capacity)
         if (status.st_ino, capacity) != (self._inode, len(self.memory)):
-            self.memory, self._inode = memoryview(mmap.mmap(file, capacity, mmap.MAP_SHARED | mmap.MAP_POPULATE)), status.st_ino
+            self.memory = memoryview(mmap.mmap(file, capacity, mmap.MAP_SHARED | mmap.MAP_POPULATE))
+            self._inode = status.st_ino
 
 
 def _check_free_bytes(shm: Path, size: int) -> None:
-    if (free := reclaim_memory(shm, size * MARGIN)) < size * MARGIN:
+    free = reclaim_memory(shm, size * MARGIN)
+    if free < size * MARGIN:
         sizes = f"parity needs {size * MARGIN / 2**20:,.0f} MiB more for a rank, but only {free / 2**20:,.0f} MiB are free"
         raise OSError(errno.ENOSPC, f"{sizes}. Enlarge shared memory ({shm.parent}) or the memory limit, or use more nodes")

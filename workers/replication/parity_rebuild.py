@@ -64,7 +64,8 @@ class ParitySource:
     def read(self, address: SectionAddress, start: int, size: int) -> Iterator[BufferFiller]:
         header, description = self._described(address)
         list_extents(header, SectionKind.OWN, start, size)  # refuses a range outside the part
-        at, image = start, header.own_arrays
+        at = start
+        image = header.own_arrays
         with contextlib.ExitStack() as stack:
             channels = [stack.enter_context(contextlib.closing(PeerChannel.open(holder))) for holder in self.holders if start < image]
             for number, channel in enumerate(channels):
@@ -77,7 +78,8 @@ class ParitySource:
                 while target and at < image:
                     count = min(len(target), BLOCK - at % BLOCK, image - at)
                     channels[at // BLOCK % len(channels)].receive_into(target[:count])
-                    at, target = at + count, target[count:]
+                    at = at + count
+                    target = target[count:]
                 target[:] = description[at - image :][: len(target)]
                 at += len(target)
 
@@ -96,7 +98,8 @@ def serve_parity(port: PeerServer, shm: Path) -> None:
 
     def describe(request: ReadDescription, channel: PeerChannel) -> None:
         with _open_covering_file(shm, request.address) as (file, head, stripe):
-            if (description := read_description(file, head, stripe)) is None:
+            description = read_description(file, head, stripe)
+            if description is None:
                 raise StateError(f"the parity of rank {stripe.header.rank} at step {head.step} is damaged")
             channel.send(SnapshotFound(stripe.header))
             channel.send_bytes(description)
@@ -147,7 +150,8 @@ def _rows_of(stripe: ParityStripe, rows: list[int], node: PeerAddress) -> Iterat
 
 
 def _forward(file: int, spans: Mapping[int, range], others: Mapping[ParityStripe, PeerChannel], channel: PeerChannel) -> None:
-    total, scratch = memoryview(bytearray(BLOCK)), memoryview(bytearray(BLOCK))
+    total = memoryview(bytearray(BLOCK))
+    scratch = memoryview(bytearray(BLOCK))
     for row, span in spans.items():
         blocks = [(source, scratch[:size]) for stripe, source in others.items() if (size := stripe.size(row))]
         if not blocks:

@@ -67,7 +67,8 @@ class PeerServer:
                 with contextlib.closing(writer):
                     await self._stream(reader)
                 return
-            channel = PeerChannel(connection.dup())  # the thread closes it, because it may outlive this task
+            # The thread closes it, because it may outlive this task.
+            channel = PeerChannel(connection.dup())
             try:
                 await run_in_thread(self._answer, channel)
             finally:
@@ -114,7 +115,8 @@ async def _challenge_caller(connection: socket.socket, token: str) -> bytes:
 async def _read(connection: socket.socket, size: int) -> bytes:
     data = b""
     while len(data) < size:
-        if not (more := await asyncio.get_running_loop().sock_recv(connection, size - len(data))):
+        more = await asyncio.get_running_loop().sock_recv(connection, size - len(data))
+        if not more:
             raise EOFError
         data += more
     return data

@@ -24,7 +24,8 @@ class ReplicaSamples:
         self.arrays: dict[tuple[int, int], ArrayDigests] = {}
         found = []
         for rank in ranks:
-            with contextlib.suppress(OSError, StateError, ValueError, TypeError, RecursionError):  # a job may write anything
+            # A job may write anything.
+            with contextlib.suppress(OSError, StateError, ValueError, TypeError, RecursionError):
                 for (generation, step), arrays in dict(_digest_samples(shm, rank)).items():
                     self.arrays[rank, step] = arrays
                     value, paths = (digest_bytes(json.dumps(each).encode()) for each in (arrays, list(arrays)))
@@ -36,12 +37,15 @@ class ReplicaSamples:
 def _digest_samples(shm: Path, rank: int) -> Iterator[tuple[tuple[int, int], ArrayDigests]]:
     """Yield (generation, step) of snapshots, each with the sampled arrays that it stores once for all ranks."""
     for sketch in read_sketches(shm, rank).values():
-        rest, header = sketch.body, sketch.header
+        rest = sketch.body
+        header = sketch.header
         for step in (header.base_step, header.step):
             rows, rest = split_sample(rest)
             description = _describe_shared(shm, rank, header.generation, step)
-            shared = (row for row in rows[:MAX_ROWS] if json.dumps(f"shared/{row[0]}").encode() in description)  # parsing is too slow
-            if arrays := {path: digest_bytes(values) for path, *_, values in shared}:
+            # Parsing is too slow.
+            shared = (row for row in rows[:MAX_ROWS] if json.dumps(f"shared/{row[0]}").encode() in description)
+            arrays = {path: digest_bytes(values) for path, *_, values in shared}
+            if arrays:
                 yield (header.generation, step), sanitize(ArrayDigests, arrays, "the sketch")[0]
 
 

@@ -131,7 +131,8 @@ class _OldRankCopy:
             self.part = view_slot(header, data).own
         if xxhash.xxh3_64_intdigest(self.part.text) != header.own_xxh3:
             raise StateError(f"{self.part.name}: its description does not match its checksum")
-        self._bytes(0, 8 + int.from_bytes(self._bytes(0, 8), "little"))  # which says where the arrays are
+        # Which says where the arrays are.
+        self._bytes(0, 8 + int.from_bytes(self._bytes(0, 8), "little"))
 
     def read(self, path: str, start: int, size: int) -> memoryview:
         first, length = self.part.places.get(path, (0, -1))
@@ -154,10 +155,13 @@ class PieceRelay:
     """Gets pieces from the ``holders`` for this node's ranks, until ``close``. Raises OSError."""
 
     def __init__(self, shm: Path, holders: Sequence[PeerAddress], world_size: int) -> None:
-        self._holders = random.sample(holders, len(holders))  # or all nodes would ask the same one at once
+        # Or all nodes would ask the same one at once.
+        self._holders = random.sample(holders, len(holders))
         self._world_size = world_size
-        self._homes: dict[ReshardCopies, dict[int, tuple[PeerAddress, bytes]]] = {}  # by old rank: its node, the frame of its summary
-        self._lock, self._closed = threading.Lock(), threading.Event()
+        # By old rank: its node, the frame of its summary.
+        self._homes: dict[ReshardCopies, dict[int, tuple[PeerAddress, bytes]]] = {}
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
         self._listener = socket.socket(socket.AF_UNIX)
         NodeFiles(shm).pieces().unlink(missing_ok=True)
         with short_socket_path(shm) as path:
@@ -193,7 +197,8 @@ class PieceRelay:
                 found = ((holder, each) for holder in self._holders for each in self._patiently(partial(_summaries, kept), holder))
                 self._homes[kept] = {rank: (holder, frame) for holder, (rank, frame) in found}
         homes = self._homes[kept]
-        if missing := [rank for rank, *_ in pieces if rank not in homes]:
+        missing = [rank for rank, *_ in pieces if rank not in homes]
+        if missing:
             raise StateError(f"no node has the state of rank {missing[0]}")
         for holder, run in groupby(pieces, lambda piece: None if piece[1:] == SUMMARY else homes[piece[0]][0]):
             if holder is None:

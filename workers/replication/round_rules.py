@@ -20,9 +20,12 @@ from keepstep.snapshot.formats.slots import SlotHeader
 from keepstep.snapshot.writing.slot_rule import pending_step
 
 FAN_OUT = 32
-TRIES = 3  # to protect one step; a node that answers all of them did not fail the first one by dying
+# To protect one step; a node that answers all of them did not fail the first one by dying.
+TRIES = 3
 PATIENCE_S = 120.0  # for the parity of one step
-RETRY_S, RETRY_MAX_S = 60.0, 3600.0  # without parity, before the next try; it doubles
+# Without parity, before the next try; it doubles.
+RETRY_S = 60.0
+RETRY_MAX_S = 3600.0
 MAX_MISSES = 16.0
 FORGIVEN = 0.25  # misses, by each round that succeeds
 
@@ -57,7 +60,8 @@ class RoundResponse:
     """Of a node, or of all nodes below one."""
 
     waiting: bool = False  # ask again
-    steps: frozenset[int] | None = None  # that all ranks have and hold; None: there are no training ranks
+    # That all ranks have and hold; None: there are no training ranks.
+    steps: frozenset[int] | None = None
     progress: int = 0  # the newest step that any rank has finished
     problem: str | None = None  # why there is no parity
     damaged: bool = False  # a snapshot is, which says nothing about the next step
@@ -110,7 +114,8 @@ class RoundState:
 
 def decide_round(root: RoundState, answer: RoundResponse, now: float) -> RoundState:
     """Return the state after all nodes have answered ``root.call``."""
-    call, verdict = root.call, root.call.verdict
+    call = root.call
+    verdict = root.call.verdict
     if call.attempt:
         return _decide_protecting(root, answer, now)
     if answer.waiting:
@@ -133,7 +138,8 @@ def _decide_protecting(root: RoundState, answer: RoundResponse, now: float) -> R
         return _with_next_request(root, attempt=root.call.attempt + 1)
     problem = answer.problem or f"the parity of one step took more than {PATIENCE_S:.0f} s. Check the network between the nodes"
     verdict = root.call.verdict
-    if answer.damaged and root.problem is None and verdict.agreed > verdict.safe:  # only once: a bad slot would freeze the safe step
+    # Only once: a bad slot would freeze the safe step.
+    if answer.damaged and root.problem is None and verdict.agreed > verdict.safe:
         return _with_next_request(
             replace(root, problem=problem), verdict=RoundVerdict(verdict.safe, verdict.safe, _choose_future_step(root, answer)), attempt=0
         )
@@ -142,7 +148,8 @@ def _decide_protecting(root: RoundState, answer: RoundResponse, now: float) -> R
 
 
 def _mark_safe(root: RoundState, answer: RoundResponse, protected: bool) -> RoundState:
-    step, is_restored = root.call.verdict.agreed, root.call.verdict.agreed == root.call.verdict.safe
+    step = root.call.verdict.agreed
+    is_restored = root.call.verdict.agreed == root.call.verdict.safe
     root = replace(root, misses=max(0.0, root.misses - FORGIVEN))
     verdict = RoundVerdict(step, step, step + 1 if is_restored else _choose_future_step(root, answer))
     return _with_next_request(root, verdict=verdict, attempt=0, protected=step if protected else 0)

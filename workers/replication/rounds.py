@@ -75,20 +75,27 @@ class RoundRunner:
     def __init__(
         self, shm: Path, seat: RoundPosition, parity: ParityWriter | None, progress: Callable[[], int], warn: Callable[[str], None]
     ) -> None:
-        self._shm, self._seat, self._parity, self._progress, self._warn = shm, seat, parity, progress, warn
+        self._shm = shm
+        self._seat = seat
+        self._parity = parity
+        self._progress = progress
+        self._warn = warn
         self._files = RoundFiles(shm)
         self.call: RoundRequest | None = None  # the newest one
         self._oldest = 0  # pending step that counts for it
         self._news = threading.Condition()
-        self._answering = threading.Lock()  # a parent that has lost patience calls again on a new connection
+        # A parent that has lost patience calls again on a new connection.
+        self._answering = threading.Lock()
         self._ended = threading.Event()
         self._channels: dict[PeerAddress, PeerChannel] = {}
         self._protection: Future[None] | None = None  # of ``call.verdict.agreed``
-        self._protecting = threading.Lock()  # the parity of a step that the root has given up may still be running
+        # The parity of a step that the root has given up may still be running.
+        self._protecting = threading.Lock()
         self._held: list[int] = []  # steps that are being sent to a copy holder
         self._bell = self._files.install_bell()
         if any(header.complete and header.large for slots in self._headers() for header in slots):
-            self._files.publish(RoundState.first(seat.generation, seat.restored).call.verdict)  # ranks must hold the restored step
+            # Ranks must hold the restored step.
+            self._files.publish(RoundState.first(seat.generation, seat.restored).call.verdict)
             self._files.ring()  # it may lack parity
         start_thread(self._listen)
 
@@ -154,7 +161,9 @@ class RoundRunner:
             self._files.ring()
 
     def _lead(self) -> None:
-        root, answered_at, warned = RoundState.first(self._seat.generation, self._seat.restored), time.monotonic(), set[str]()
+        root = RoundState.first(self._seat.generation, self._seat.restored)
+        answered_at = time.monotonic()
+        warned = set[str]()
         while not self._ended.is_set():
             try:
                 answer = self.answer(root.call)
@@ -165,7 +174,8 @@ class RoundRunner:
                 self._ended.wait(PAUSE_S)
                 continue
             root = decide_round(root, answer, answered_at := time.monotonic())
-            cause = "paused" if root.pause_s else "damaged"  # one damaged snapshot must not use up the warning for a lasting problem
+            # One damaged snapshot must not use up the warning for a lasting problem.
+            cause = "paused" if root.pause_s else "damaged"
             if root.problem and cause not in warned:
                 warned.add(cause)
                 self._warn(UNPROTECTED.format(root.problem))
@@ -224,7 +234,8 @@ class RoundRunner:
         """Count both steps of parity before the first is written. We assume that the group's other nodes have as much state as this one."""
         ours = [header for slots in self._headers() for header in slots if header.complete and header.step == step]
         held = sum(file.stat().st_size for file in self._shm.glob(NodeFiles(self._shm).parity("*", "*").name))
-        if (more := 2 * sum(header.own_bytes for header in ours) // self._seat.stripes - held) > held // 2:
+        more = 2 * sum(header.own_bytes for header in ours) // self._seat.stripes - held
+        if more > held // 2:
             check_parity_capacity(self._shm, {header.rank: header.end for header in ours}, more)
 
     def _wake(self, _: object) -> None:
@@ -251,12 +262,14 @@ def serve_rounds(port: PeerServer, current: Callable[[], RoundRunner | None]) ->
     """Pass the requests of other nodes to the rounds of the current generation."""
 
     def answer(call: RoundRequest, channel: PeerChannel) -> None:
-        if (rounds := current()) is None:
+        rounds = current()
+        if rounds is None:
             raise StateError(f"generation {call.generation} has not started")
         channel.send(rounds.answer(call))
 
     def begin(request: BeginRounds, _: PeerChannel) -> None:
-        if (rounds := current()) is not None:
+        rounds = current()
+        if rounds is not None:
             rounds.begin(request)
 
     port.handle(RoundRequest, answer)

@@ -50,7 +50,8 @@ def _usable_headers(shm: Path, rank: int) -> Iterator[SketchHeader]:
     """Leave out sketches whose snapshot is gone, and those of a stage that has ended: the script may not enter it again."""
     try:
         stage = read_rank_json(NodeFiles(shm).stages(rank), _StageBoundary)
-        boundary = stage.step if stage.stopped_from is None else stage.stopped_from  # a stopped stage continues
+        # A stopped stage continues.
+        boundary = stage.step if stage.stopped_from is None else stage.stopped_from
     except (OSError, ValueError):
         boundary = 0
     for step, sketch in read_sketches(shm, rank).items():

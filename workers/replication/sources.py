@@ -63,7 +63,8 @@ def list_extents(header: SlotHeader, part: SectionKind, start: int, size: int) -
     found = []
     for section in header.sections(part):
         length = section.stop - section.start
-        if (count := min(start + size, length) - max(start, 0)) > 0:
+        count = min(start + size, length) - max(start, 0)
+        if count > 0:
             found.append((section.start + max(start, 0), count))
         start -= length
     return found
@@ -87,7 +88,8 @@ class MemorySource:
             def fill(target: memoryview) -> None:
                 while target:
                     offset, left = pieces.pop(0)
-                    if not (count := os.preadv(file, [target[:left]], offset)):
+                    count = os.preadv(file, [target[:left]], offset)
+                    if not count:
                         raise StateError(f"the snapshot of rank {address.rank} at step {address.step} was truncated")
                     pieces[:0] = [(offset + count, left - count)] if count < left else []
                     target = target[count:]
@@ -165,7 +167,8 @@ def serve_snapshots(port: PeerServer, memory: MemorySource) -> None:
     def answer(request: ReadRange, channel: PeerChannel) -> None:
         with memory.opened(request.address) as (file, header):
             pieces = list_extents(header, request.address.part, request.start, request.size)
-            if any(offset + size > os.fstat(file).st_size for offset, size in pieces):  # a broken stream would be retried
+            # A broken stream would be retried.
+            if any(offset + size > os.fstat(file).st_size for offset, size in pieces):
                 raise StateError(f"the snapshot of rank {header.rank} at step {header.step} was truncated")
             channel.send(SnapshotFound(header))
             for offset, size in pieces:

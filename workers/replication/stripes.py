@@ -18,7 +18,9 @@ from workers.replication.channel import PeerChannel
 from workers.replication.peer_server import PeerServer
 from workers.replication.sources import MemorySource, SectionAddress, SnapshotFound, list_extents
 
-NICENESS = 5  # a third of a rank's share of a full CPU; with less, a thread that holds the GIL would stall its agent
+# A third of a rank's share of a full CPU; with less, a thread that holds the GIL would stall its
+# agent.
+NICENESS = 5
 
 
 @dataclass(frozen=True)

@@ -69,7 +69,8 @@ def open_plain_file(folder: int, path: Path, flags: int, *, cross_mounts: bool) 
     mount = None if cross_mounts else mount_id(folder)
     with _checked_handle(folder, path.name, path, stat.S_IFREG, mount) as file:
         try:
-            return os.open(descriptor_path(file), flags & ~os.O_CREAT | os.O_NONBLOCK)  # a job's lease on the file must not make us wait
+            # A job's lease on the file must not make us wait.
+            return os.open(descriptor_path(file), flags & ~os.O_CREAT | os.O_NONBLOCK)
         except OSError as error:
             error.filename = str(path)
             raise
@@ -102,7 +103,8 @@ def _choose_user(job_folder: Path, parent: os.stat_result, owner: int) -> FileUs
     user = _lookups[-1](job_folder.name)
     if user is None or user.uid == owner:
         return user
-    if many_can_rename or parent.st_uid == user.uid:  # the job may have given its id to someone else's folder
+    # The job may have given its id to someone else's folder.
+    if many_can_rename or parent.st_uid == user.uid:
         remedy = f"If it really is this job's folder, an admin can run `chown -R {user.uid}` on it. Otherwise, rename it"
         raise PermissionError(f"{job_folder} belongs to user {owner}, but the job's project runs as user {user.uid}. {remedy}")
     return FileUser.from_uid(owner)  # the job ran before its project got this user

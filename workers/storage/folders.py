@@ -32,7 +32,8 @@ from workers.system.memory_budget import MemoryBudget
 from workers.system.private_files import make_storage_folder
 
 CHUNK = 8 << 20  # bytes per read
-LISTING_BYTES = 40 << 20  # of memory for one of our folders inside a job's; enough for 200,000 entries
+# Of memory for one of our folders inside a job's; enough for 200,000 entries.
+LISTING_BYTES = 40 << 20
 _STAT_BATCH = 200  # a result takes ten times the memory of its name
 _REMEDIES = {
     errno.ENOSPC: "free some space or lower keep_last",
@@ -98,7 +99,8 @@ class LocalFolder:
         root = root or find_root(path)
         self._path = path
         self._root = root or path
-        self._cross_mounts = cross_mounts or root is None  # outside of jobs' folders, operators mount what they like
+        # Outside of jobs' folders, operators mount what they like.
+        self._cross_mounts = cross_mounts or root is None
         self.url = str(path)
 
     def child(self, name: str) -> LocalFolder:
@@ -169,7 +171,8 @@ class LocalFolder:
 
     def size(self, name: str) -> int | None:
         """Return the size of a file, or of a link itself; None if the name does not exist."""
-        return None if (info := self.stat(name)) is None else info.st_size
+        info = self.stat(name)
+        return None if info is None else info.st_size
 
     def stat(self, name: str) -> os.stat_result | None:
         """Return the facts of a file, or of a link itself; None if the name does not exist."""
@@ -182,7 +185,8 @@ class LocalFolder:
         path = self._path / self._check_name(name)
         with self.entered() as folder:
             file = FileIO(path, mode, opener=lambda _, flags: open_plain_file(folder, path, flags, cross_mounts=self._cross_mounts))
-        info, room = os.fstat(file.fileno()), os.fstatvfs(file.fileno())
+        info = os.fstat(file.fileno())
+        room = os.fstatvfs(file.fileno())
         if info.st_size > room.f_blocks * room.f_frsize > 0:
             file.close()
             raise Untrusted(f"{self._path / name} claims {info.st_size} bytes, more than its file system holds")
@@ -204,14 +208,17 @@ class LocalFolder:
         self._check_name(name)
         is_new = make_folder and not self.exists()
         part_name = f".{name[:50]}.{uuid.uuid4().hex}.part"  # names end at 255 bytes
-        digest, size = xxhash.xxh3_64(), 0
+        digest = xxhash.xxh3_64()
+        size = 0
         try:
             if make_folder:
                 self.make()
             with self.entered() as folder:
                 with open(_create(part_name, folder), "wb", buffering=0) as file:
                     for chunk in chunks:
-                        digest.update(chunk)  # first, because it pages in a mapped snapshot, whose faults make writes much slower
+                        # First, because it pages in a mapped snapshot, whose faults make writes
+                        # much slower.
+                        digest.update(chunk)
                         _write_all(file, chunk)
                         size += len(chunk)
                     os.fsync(file.fileno())
@@ -314,7 +321,8 @@ class RemoteFolder:
 
     def write(self, name: str, chunks: Iterable[bytes | memoryview], *, make_folder: bool = True) -> tuple[int, str]:
         """Write a file. Returns its size in bytes and its xxh3 in hex. Raises the file system's errors."""
-        digest, size = xxhash.xxh3_64(), 0
+        digest = xxhash.xxh3_64()
+        size = 0
         if make_folder:
             self.make()
         with self._fs.open(self._key(name), "wb", block_size=CHUNK) as file:

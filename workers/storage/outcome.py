@@ -21,9 +21,11 @@ from workers.storage.folders import open_folder, read_small_file
 from workers.storage.owner import FolderOwner, check_ownership
 
 NAME = "outcome.json"
-LAST_REPORT, MAX_REPORT_BYTES = "last-report.json", 4 << 20
+LAST_REPORT = "last-report.json"
+MAX_REPORT_BYTES = 4 << 20
 REPORTED_RANKS = 256  # a larger job leaves them out
-FINAL_OUTCOMES = (Outcome.SUCCEEDED, Outcome.FAILED)  # with any other, a forged file could end attempt after attempt
+# With any other, a forged file could end attempt after attempt.
+FINAL_OUTCOMES = (Outcome.SUCCEEDED, Outcome.FAILED)
 _RUN_ENDED = TypeAdapter(RunEnded)
 _LATEST = 1e11  # Unix seconds that still make a date
 

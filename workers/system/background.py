@@ -58,7 +58,8 @@ class BoundedExecutor:
     """Calls of one kind, at most ``most`` at a time."""
 
     def __init__(self, most: int = 64) -> None:
-        self._most, self._places = most, threading.BoundedSemaphore(most)
+        self._most = most
+        self._places = threading.BoundedSemaphore(most)
         self._given_up: set[futures.Future[Any]] = set()
 
     def begin(self, function: Callable[..., T], *args: Any, wait_s: float = 0.0) -> futures.Future[T]:

@@ -26,12 +26,14 @@ class StallDetector:
     Heartbeats may have arrived in that time, so it must not count toward any deadline. Call ``missed_s`` every ``tick_s`` seconds."""
 
     def __init__(self, tick_s: float) -> None:
-        self._tick_s, self._called_at = tick_s, seconds_since_boot()
+        self._tick_s = tick_s
+        self._called_at = seconds_since_boot()
 
     def missed_s(self) -> float:
         """Return the seconds missed since the last call; 0 if this call is on time."""
         now = seconds_since_boot()
-        late_s, self._called_at = now - self._called_at - self._tick_s, now
+        late_s = now - self._called_at - self._tick_s
+        self._called_at = now
         return late_s if late_s > self._tick_s else 0.0
 
 

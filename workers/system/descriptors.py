@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-# Such a descriptor only names a file. It needs no right to read it, and has no effect on pipes or devices.
+# Such a descriptor only names a file. It needs no right to read it, and has no effect on pipes or
+# devices.
 HANDLE = os.O_PATH | os.O_NOFOLLOW
 FOLDER_HANDLE = HANDLE | os.O_DIRECTORY
 

@@ -57,14 +57,16 @@ def find_parent_cgroup() -> Path | None:
 
 def find_cgroup_problem() -> str | None:
     """Return why this process cannot limit memory; None if it can."""
-    if (folder := find_parent_cgroup()) is None:
+    folder = find_parent_cgroup()
+    if folder is None:
         return "no cgroup with the memory controller is visible"
     return None if os.access(folder, os.W_OK) else f"{folder} is read-only"
 
 
 def limit_job(mark: str, limit_bytes: int, uid: int) -> LauncherCgroups:
     """Move this process into the cgroup of a node of a group. The limit includes its files in shared memory. Raises OSError."""
-    if (above := find_parent_cgroup()) is None:
+    above = find_parent_cgroup()
+    if above is None:
         raise OSError(find_cgroup_problem())
     job = _create(above / f"{PREFIX}{mark}", limit_bytes)
     job.add(os.getpid())
@@ -81,10 +83,12 @@ def _create(folder: Path, limit_bytes: int) -> CgroupHandle:
 
 def remove_cgroup(folder: Path) -> None:
     """Kill the processes of a cgroup and remove it, as far as possible."""
-    deadline = time.monotonic() + REMOVE_S  # killed processes stay in it until their threads have ended
+    # Killed processes stay in it until their threads have ended.
+    deadline = time.monotonic() + REMOVE_S
     while folder.exists() and time.monotonic() < deadline:
         with contextlib.suppress(OSError):
-            for pid in filter(None, map(int, (folder / PROCESSES).read_text().split())):  # 0: in another pid namespace
+            # 0: in another pid namespace.
+            for pid in filter(None, map(int, (folder / PROCESSES).read_text().split())):
                 send_signal(pid, signal.SIGKILL)
             folder.rmdir()
         time.sleep(0.005)

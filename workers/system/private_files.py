@@ -17,11 +17,16 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import write_atomically
 
-OTHERS, STRANGERS = 0o077, 0o007  # all but the owner; all but the owner and the group
+# All but the owner; all but the owner and the group.
+OTHERS = 0o077
+STRANGERS = 0o007
 ROOTS_PREFIX = "keepstep-0"  # of root's folders in /dev/shm, /tmp and /var/tmp
 CLAIM_TRIES = 100
 SQUASHED_ROOT = 65534  # whom NFS makes the owner of root's files
-_AT_FDCWD, _RENAME_NOREPLACE, _RENAME_EXCHANGE = -100, 1, 2  # from renameat2(2), which Python does not offer
+# From renameat2(2), which Python does not offer.
+_AT_FDCWD = -100
+_RENAME_NOREPLACE = 1
+_RENAME_EXCHANGE = 2
 
 
 def private_opener(path: str, flags: int) -> int:
@@ -85,7 +90,8 @@ def claim_folder(folder: Path, uid: int, gid: int) -> None:
     try:
         os.lchown(new, uid, gid)
         for _ in range(CLAIM_TRIES):
-            with contextlib.suppress(FileNotFoundError, FileExistsError):  # the name has changed hands meanwhile
+            # The name has changed hands meanwhile.
+            with contextlib.suppress(FileNotFoundError, FileExistsError):
                 if not os.path.lexists(folder):
                     _rename(new, folder, _RENAME_NOREPLACE)
                 elif folder.lstat().st_uid != uid:
@@ -103,7 +109,8 @@ def _rename(source: Path, target: Path, flag: int) -> None:
     number = ctypes.get_errno()
     if number not in (errno.EINVAL, errno.ENOSYS):
         raise OSError(number, os.strerror(number), str(target))
-    source.rename(target)  # without these flags, as on NFS, we get only a free name or an empty folder
+    # Without these flags, as on NFS, we get only a free name or an empty folder.
+    source.rename(target)
 
 
 def ownership_problem(folder: Path) -> tuple[str, str] | None:
@@ -124,7 +131,8 @@ def explain_planted(job_folder: Path) -> str | None:
     Raises OSError. After FileNotFoundError, don't look again: that user could make the folder meanwhile."""
     trusted = (os.geteuid(), 0, SQUASHED_ROOT) if os.geteuid() == 0 else (os.geteuid(), 0)
     above = job_folder.parent.resolve()
-    if opened := [folder for folder in (above, *above.parents) if folder.stat().st_mode & 0o002]:
+    opened = [folder for folder in (above, *above.parents) if folder.stat().st_mode & 0o002]
+    if opened:
         for folder in (job_folder, above) if above in opened else (job_folder,):
             if folder.lstat().st_uid not in trusted:
                 return f"all users can write in {opened[0]}, and {folder} belongs to {describe_owner(folder)}"
@@ -137,12 +145,14 @@ def make_storage_folder(folder: Path) -> None:
         return
     make_storage_folder(folder.parent)
     try:
-        folder.mkdir(mode=0o770 if _is_group_shared(folder.parent) else 0o700)  # a chmod by a user outside the group would clear setgid
+        # A chmod by a user outside the group would clear setgid.
+        folder.mkdir(mode=0o770 if _is_group_shared(folder.parent) else 0o700)
     except FileExistsError:
         if not folder.is_dir():
             raise
     else:
-        if _is_group_shared(folder.parent):  # regardless of the umask; some file systems have no permissions and refuse chmod
+        # Regardless of the umask; some file systems have no permissions and refuse chmod.
+        if _is_group_shared(folder.parent):
             ensure_mode(folder, folder.stat().st_mode | 0o070)
 
 

@@ -28,21 +28,28 @@ from workers.system.private_files import is_own_folder, make_private, remove_own
 from workers.system.unix_users import list_user_folders, remove_as_user, user_folder
 
 MARK = "KEEPSTEP_GROUP"
-AGENT_MARK = "KEEPSTEP_AGENT_PID"  # leads from a process to its agent, which need not be an ancestor
-CLUSTER_MARK = "KEEPSTEP_CLUSTER"  # set on every process of an embedded cluster, so that all can be ended together
+# Leads from a process to its agent, which need not be an ancestor.
+AGENT_MARK = "KEEPSTEP_AGENT_PID"
+# Set on every process of an embedded cluster, so that all can be ended together.
+CLUSTER_MARK = "KEEPSTEP_CLUSTER"
 JOINABLE_MARK = "KEEPSTEP_CLUSTER_JOINABLE"  # set beside it if other machines can join that cluster
-SEPARATE_MARK = "KEEPSTEP_SEPARATE_LAUNCHERS"  # for measurements: its nodes share no warm launchers, just like real machines
+# For measurements: its nodes share no warm launchers, just like real machines.
+SEPARATE_MARK = "KEEPSTEP_SEPARATE_LAUNCHERS"
 SHM_ROOT = "KEEPSTEP_SHM_ROOT"  # set if a cluster has its own folder
-SHM = Path(os.environ.get(SHM_ROOT) or f"/dev/shm/keepstep-{os.geteuid()}")  # contains one folder per node of a group
+# Contains one folder per node of a group.
+SHM = Path(os.environ.get(SHM_ROOT) or f"/dev/shm/keepstep-{os.geteuid()}")
 TMP_ROOT = "KEEPSTEP_TMP_ROOT"  # likewise
 USERS_TMP = Path(tempfile.gettempdir()) / f"keepstep-{os.geteuid()}"
 TMP = Path(os.environ.get(TMP_ROOT) or USERS_TMP)
-LINKS = Path(f"/tmp/keepstep-{os.geteuid()}-inputs")  # not below TMPDIR, which may differ between nodes
+# Not below TMPDIR, which may differ between nodes.
+LINKS = Path(f"/tmp/keepstep-{os.geteuid()}-inputs")
 SHARED = Path("/dev/shm")
 CONTAINER_PREFIX = "c-"  # see ``container_folder``
 REMOVE_TIMEOUT_S = 2.0
-ENVIRONMENT_BYTES = 6 << 20  # the most that exec accepts; afterward, a process can declare terabytes to be its environment
-_NODE_MARK = re.compile(rf"({JOB}\.[1-9][0-9]{{0,8}})\.\d+@(.+)")  # the attempt as ``group_key`` writes it
+# The most that exec accepts; afterward, a process can declare terabytes to be its environment.
+ENVIRONMENT_BYTES = 6 << 20
+# The attempt as ``group_key`` writes it.
+_NODE_MARK = re.compile(rf"({JOB}\.[1-9][0-9]{{0,8}})\.\d+@(.+)")
 
 
 def is_only_machine() -> bool:
@@ -103,7 +110,8 @@ def _marks() -> Iterator[tuple[int, str]]:
     """Yield the pid and the mark of each process that has one. A process can clear its environment, but not leave its cgroup."""
     yield from memory_limits.list_cgroup_processes()
     for pid in filter(str.isdigit, os.listdir("/proc")):
-        if (mark := read_variable(int(pid), MARK)) is not None:
+        mark = read_variable(int(pid), MARK)
+        if mark is not None:
             yield int(pid), mark
 
 

@@ -28,7 +28,8 @@ from workers.system.ray_token import derive_key, is_token_required, read_token
 
 USE_TLS = "RAY_USE_TLS"
 AUTHORITY_FILE = "RAY_TLS_CA_CERT"
-FILE_VARIABLES = (AUTHORITY_FILE, "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY")  # one file serves as all three
+# One file serves as all three.
+FILE_VARIABLES = (AUTHORITY_FILE, "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY")
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 _AUTHORITY_NAME = x509.Name.from_rfc4514_string("CN=KeepStep cluster")
 _PROCESS_NAME = x509.Name.from_rfc4514_string("CN=KeepStep process")
@@ -71,7 +72,8 @@ def issue_pem(token: str, hosts: Iterable[str] = ()) -> bytes:
 
     extensions: list[x509.ExtensionType] = [x509.BasicConstraints(ca=False, path_length=None)]
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if names := [alternative_name(host) for host in hosts if host.isascii()]:
+    names = [alternative_name(host) for host in hosts if host.isascii()]
+    if names:
         extensions.append(x509.SubjectAlternativeName(names))
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
     extensions.append(x509.ExtendedKeyUsage(usages))
@@ -93,7 +95,8 @@ def hold_pem(pem: bytes) -> Path:
     """Keep a PEM file in this process's memory. Return a path that works only here, also after a switch of users. Raises OSError."""
     descriptor = os.memfd_create("ray-tls")
     os.write(descriptor, pem)
-    os.fchmod(descriptor, 0o444)  # or a job's link could make its agent write another authority there
+    # Or a job's link could make its agent write another authority there.
+    os.fchmod(descriptor, 0o444)
     return Path(f"/proc/self/fd/{descriptor}")
 
 
@@ -113,7 +116,8 @@ def use_client_certificate(token: str) -> None:
 
 
 def _authority_key(token: str) -> ec.EllipticCurvePrivateKey:
-    secret = derive_key(token, "certificate authority")[:31]  # 248 bits are always below the order of the curve
+    # 248 bits are always below the order of the curve.
+    secret = derive_key(token, "certificate authority")[:31]
     return ec.derive_private_key(int.from_bytes(secret), ec.SECP256R1())
 
 

@@ -10,7 +10,8 @@ from collections.abc import Iterable
 from typing import Any
 
 TIMEOUT_S = 3.0
-_NODES, _GROUPS = b"keepstep_shutdowns", b"keepstep_ended_groups"
+_NODES = b"keepstep_shutdowns"
+_GROUPS = b"keepstep_ended_groups"
 
 
 class ShutdownNotices:

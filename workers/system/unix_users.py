@@ -26,7 +26,8 @@ from workers.system.ray_token import TOKEN, TOKEN_FILE, find_token_file, is_toke
 
 PR_SET_DUMPABLE = 4
 NO_GROUP = 65534
-RESERVED_GROUP = 65535  # no account has it, so no user can attach a debugger to a process of this group
+# No account has it, so no user can attach a debugger to a process of this group.
+RESERVED_GROUP = 65535
 REMOVE_S = 10.0
 JOBS_HOME = "KEEPSTEP_JOBS_HOME"  # HOME of the job's processes
 OF_ROOT = (
@@ -48,9 +49,11 @@ OF_ROOT = (
     "AWS_CONTAINER_",
     "HF_HOME",
 )
-OF_INDEXES = ("UV_", "PIP_")  # they stay, or builds would take packages of the same names from the public index
+# They stay, or builds would take packages of the same names from the public index.
+OF_INDEXES = ("UV_", "PIP_")
 LOGINS = {"AWS_CONFIG_FILE": ".aws/config", "AWS_SHARED_CREDENTIALS_FILE": ".aws/credentials", "CLOUDSDK_CONFIG": ".config/gcloud"}
-DEVICES = ("nvidia*", "kfd", "dri/renderD*", "infiniband/uverbs*", "infiniband/rdma_cm")  # below /dev
+# Below /dev.
+DEVICES = ("nvidia*", "kfd", "dri/renderD*", "infiniband/uverbs*", "infiniband/rdma_cm")
 # Modules are imported on first use, and ranks run this Python.
 CODE_FOLDERS = (Path(os.__file__).parent, Path(sys.prefix), Path(__file__).parent)
 MOVE_CODE = "install Python and KeepStep where all users can read them, such as /opt/keepstep"
@@ -85,7 +88,8 @@ def list_user_folders(folder: Path) -> dict[Path, int]:
 
 def remove_as_user(uid: int, paths: Iterable[Path]) -> None:
     """Remove files and folders with the rights of a user, as far as possible."""
-    if existing := [path for path in paths if os.path.lexists(path)]:
+    existing = [path for path in paths if os.path.lexists(path)]
+    if existing:
         with contextlib.suppress(OSError, subprocess.TimeoutExpired):
             rights: dict[str, Any] = {"user": uid, "group": RESERVED_GROUP, "extra_groups": [], "env": {"PATH": os.defpath}, "cwd": "/"}
             streams: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
@@ -157,14 +161,16 @@ def hand_over_folder(folder: Path, account: pwd.struct_passwd) -> None:
 def switch_user(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> None:
     """Give up root in all threads. Raises OSError, and CannotSwitch if the user can read Ray's token."""
     global _suffix
-    uid, gid = account.pw_uid, account.pw_gid
+    uid = account.pw_uid
+    gid = account.pw_gid
     token_file = find_token_file()
     _leave_terminal()
     _close_descriptors_on_exec()
     os.chdir("/")
     os.setgroups([*os.getgrouplist(account.pw_name, gid), *more_groups])
     os.setresgid(gid, gid, gid)
-    os.setresuid(uid, uid, 0)  # while the saved id differs, the user cannot attach, whatever fs.suid_dumpable says
+    # While the saved id differs, the user cannot attach, whatever fs.suid_dumpable says.
+    os.setresuid(uid, uid, 0)
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0):
         raise OSError(ctypes.get_errno(), "cannot close this process to debuggers")
     os.setresuid(uid, uid, uid)
@@ -200,7 +206,9 @@ def _replace_logins(account: pwd.struct_passwd) -> None:
     for name in {*secrets, *(name for name in os.environ if name.startswith(OF_ROOT))}:
         del os.environ[name]  # the job can read the environment of all that we start
     os.environ.update({name: os.path.join(account.pw_dir, path) for name, path in LOGINS.items()})
-    os.environ.setdefault("AWS_DATA_PATH", "/nonexistent")  # or the user's config could name rules, which call methods in botocore
+    # Or the user's config could name rules, which call methods in botocore.
+    os.environ.setdefault("AWS_DATA_PATH", "/nonexistent")
     os.environ.update({"HOME": "/nonexistent", JOBS_HOME: account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name})
-    if (config := sys.modules.get("fsspec.config")) is not None:
+    config = sys.modules.get("fsspec.config")
+    if config is not None:
         config.conf.clear()

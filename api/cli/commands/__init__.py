@@ -18,7 +18,8 @@ def register(app: typer.Typer) -> None:
     command: Callable[..., None]
     for command in (server.up, server.down, server.api, server.reconciler, join.join):
         app.command()(_explain_outages(command))
-    for command in (machine.head, machine.worker):  # for Kubernetes and Slurm, which pass Ray's token themselves
+    # For Kubernetes and Slurm, which pass Ray's token themselves.
+    for command in (machine.head, machine.worker):
         app.command(hidden=True)(_explain_outages(command))
     for command in (server.doctor, machine.record, server.demo):
         app.command()(_explain_outages(command))

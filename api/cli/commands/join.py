@@ -80,7 +80,8 @@ def _run_member(folder: Path, as_json: bool, has_token: bool) -> None:
     from api.cli.node_supervisor import NodeStartOptions, NodeSupervisor
     from api.joining import membership
 
-    member, environment = membership.load_membership(folder), _node_environment()
+    member = membership.load_membership(folder)
+    environment = _node_environment()
     if has_token or environment != dict(os.environ):
         _restart_without_secrets(folder, as_json, environment)
     with membership.hold_node_lock(folder):

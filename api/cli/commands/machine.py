@@ -90,7 +90,8 @@ def worker(
 def parse_labels(texts: list[str] | None) -> dict[str, str]:
     """Parse the values of --label. Raises SettingsError."""
     pairs = [text.partition("=") for text in texts or ()]
-    if bad := ["".join(pair) for pair in pairs if not (pair[0] and pair[1])]:
+    bad = ["".join(pair) for pair in pairs if not (pair[0] and pair[1])]
+    if bad:
         raise SettingsError(f"--label: {bad[0]!r} must have the form NAME=VALUE")
     return {name: value for name, _, value in pairs}
 

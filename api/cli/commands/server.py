@@ -98,7 +98,8 @@ def _install_service(chosen: ServerSettings, as_json: bool, nodes: int | None, g
     show.print_line("As root, `keepstep open` signs you in, and `keepstep down` stops it.")
     if invitation:
         show_invitation(invitation)
-    if obstacle := explain_join_obstacle(chosen):
+    obstacle = explain_join_obstacle(chosen)
+    if obstacle:
         show.print_remark(obstacle)
 
 
@@ -155,7 +156,8 @@ def _serve(
             elif chosen.cluster_host:
                 show.print_line("To add a machine, run `keepstep node add`.")
         sys.stdout.flush()
-        if obstacle := explain_join_obstacle(chosen):
+        obstacle = explain_join_obstacle(chosen)
+        if obstacle:
             say(obstacle)
 
     say = (lambda _: None) if as_json else show.print_remark
@@ -170,8 +172,10 @@ def _serve(
         raise typer.Exit(show.INTERRUPTED) from None
     finally:
         slow.cancel()
-    show.print_remark("server stopped" if notify else GOODBYE[role])  # a service may stop the jobs next
-    # Everything is closed. A normal exit waits for all threads, and a thread stuck on unresponsive storage never ends.
+    # A service may stop the jobs next.
+    show.print_remark("server stopped" if notify else GOODBYE[role])
+    # Everything is closed. A normal exit waits for all threads, and a thread stuck on unresponsive
+    # storage never ends.
     logging.shutdown()
     os._exit(choose_exit_code(role is ServerRole.UP and notify is not None, stopped_by))
 
@@ -223,7 +227,8 @@ def down(
     """
     from orchestrator import maintenance
 
-    chosen, say = load_settings(state_dir), (lambda _: None) if as_json else show.print_remark
+    chosen = load_settings(state_dir)
+    say = (lambda _: None) if as_json else show.print_remark
     if force and save_jobs:
         raise SettingsError("--force saves nothing, so it does not go with --save-jobs; choose one")
     if not force:
@@ -303,7 +308,8 @@ def demo(
         bool | None, typer.Option(help="Serve the run's web page at the end, until Enter or for 30 minutes. Default: in a terminal.")
     ] = None,
     gpus: Annotated[bool, typer.Option("--gpus", help="Train on two GPUs of this machine instead of its CPUs.")] = False,
-    steps: Annotated[int, typer.Option(min=3, hidden=True)] = 300,  # tests take fewer on their slow simulated GPU
+    # Tests take fewer on their slow simulated GPU.
+    steps: Annotated[int, typer.Option(min=3, hidden=True)] = 300,
 ) -> None:
     """Watch a training job recover from a killed process. The demo takes a few minutes at most and leaves nothing behind."""
     from api.cli.demo import run_demo

@@ -8,7 +8,8 @@ from typing import Any, Literal
 
 from keepstep.schemas import Incident
 
-MIB, GIB = 1 << 20, 1 << 30
+MIB = 1 << 20
+GIB = 1 << 30
 HANG_S = 60  # the jobs' limit for a hang without proof
 MAX_LOST_STEPS = 1
 EXCERPT_LINES = 40
@@ -86,7 +87,9 @@ def choose_state_bytes(gpus: Sequence[DetectedGpu], room: int) -> int:
 
 def judge_training(job: DoctorJobResult, gpus: Sequence[str]) -> Iterator[AcceptanceCheck]:
     """Judge the undisturbed job."""
-    weights, used, stalls = job.values("weights"), job.values("gpu"), job.values("stall_s")
+    weights = job.values("weights")
+    used = job.values("gpu")
+    stalls = job.values("stall_s")
     if job.problem or job.incidents or not weights:
         problem = job.problem or ("it needed a restart" if job.incidents else "a rank reported no weights")
         yield job.failure("training", problem, "read the log excerpt. For errors of NCCL, run this again with NCCL_DEBUG=INFO")
@@ -104,7 +107,8 @@ def judge_training(job: DoctorJobResult, gpus: Sequence[str]) -> Iterator[Accept
     if job.warnings:
         yield job.failure("snapshot", job.warnings[0], f"follow that warning, or {REPORT}")
     elif stalls:
-        stall, size = max(stalls), job.ranks[0]["bytes"]
+        stall = max(stalls)
+        size = job.ranks[0]["bytes"]
         detail = f"stalls training for {stall * 1000:.0f} ms: {size / MIB:.0f} MiB at {size / stall / 1e9:.2f} GB/s"
         yield AcceptanceCheck("snapshot", "pass", detail, figures={"stall_s": stall, "bytes": size, "gb_per_s": size / stall / 1e9})
     else:
@@ -124,7 +128,9 @@ def judge_fault(fault: str, job: DoctorJobResult, undisturbed: DoctorJobResult) 
 
 
 def _judge_verdict(fault: str, job: DoctorJobResult) -> AcceptanceCheck:
-    name, (kind, cause), victim = f"{fault}: verdict", EXPECTED[fault], len(job.ranks) - 1
+    name = f"{fault}: verdict"
+    (kind, cause) = EXPECTED[fault]
+    victim = len(job.ranks) - 1
     if not job.incidents:
         return job.failure(name, f"no incident: {job.problem or 'the job succeeded'}")
     first = job.incidents[0]
@@ -147,7 +153,8 @@ def _judge_recovery(name: str, job: DoctorJobResult) -> AcceptanceCheck:
     if not job.incidents:
         return AcceptanceCheck(name, "skipped", "there was no incident")
     first = job.incidents[0]
-    seconds, lost = first["recovery_seconds"], first["lost_steps"]
+    seconds = first["recovery_seconds"]
+    lost = first["lost_steps"]
     if job.problem or seconds is None or lost is None or len(job.incidents) > 1:
         return job.failure(name, job.problem or "training did not continue after one restart")
     found = f"{_format_count(lost, 'step')} lost, state from {first['restored_from']}"
@@ -158,7 +165,8 @@ def _judge_recovery(name: str, job: DoctorJobResult) -> AcceptanceCheck:
 
 
 def _judge_weights(name: str, job: DoctorJobResult, undisturbed: DoctorJobResult) -> AcceptanceCheck:
-    found, expected = job.values("weights"), undisturbed.values("weights")
+    found = job.values("weights")
+    expected = undisturbed.values("weights")
     if not (found and expected and job.incidents):
         return AcceptanceCheck(name, "skipped", "this needs a finished run with the fault, and one without")
     if found == expected:

@@ -23,7 +23,8 @@ LIMIT_S = 25 * 60  # more than the limits of all steps together
 
 def run_gpu_doctor(as_json: bool) -> int:
     """Return the exit code: 0 if no check failed, 1 if one did, 130 after Ctrl-C."""
-    for name, value in NUMBERING.items():  # a number must mean the same GPU to us, to ranks and to nvidia-smi
+    # A number must mean the same GPU to us, to ranks and to nvidia-smi.
+    for name, value in NUMBERING.items():
         os.environ.setdefault(name, value)
     facts: dict[str, str] = {}
     checks: list[AcceptanceCheck] = []

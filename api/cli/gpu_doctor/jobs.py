@@ -15,19 +15,23 @@ from keepstep.client.errors import ClientError
 from keepstep.reasons import EventReason
 from keepstep.schemas.drills import FAULTS
 
-JOB_S, CANCEL_S, POLL_S = 240, 30, 0.25
+JOB_S = 240
+CANCEL_S = 30
+POLL_S = 0.25
 REPORTED = re.compile(r"^\[rank (\d+)\] .*doctor=(\{.*?\}).*\n?", re.MULTILINE)
 
 
 def build_job_spec(fault: str, gpus: int, state_bytes: int, variable: str) -> dict[str, Any]:
-    copies = {} if fault in EXPECTED else {"KEEPSTEP_BACKGROUND_MB": "never"}  # the undisturbed job times them
+    # The undisturbed job times them.
+    copies = {} if fault in EXPECTED else {"KEEPSTEP_BACKGROUND_MB": "never"}
     return {
         "name": fault,
         "framework": "pytorch",
         "command": ["python", "train.py", str(state_bytes), variable, fault],
         "working_dir": str(Path(__file__).with_name("job")),
         "env": {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"} | copies,  # for deterministic matrix products
-        "resources": {"gpus_per_node": gpus, "processes_per_node": gpus, "memory_gb": 0.1},  # the job has its node to itself
+        # The job has its node to itself.
+        "resources": {"gpus_per_node": gpus, "processes_per_node": gpus, "memory_gb": 0.1},
         "checkpoint": {"every_steps": None, "snapshot_every_steps": 1},
         "restart": {"max_infrastructure": 1, "max_user_errors": 0},
         "timeouts": {"hang_s": HANG_S, "start_s": JOB_S // 2},
@@ -36,7 +40,8 @@ def build_job_spec(fault: str, gpus: int, state_bytes: int, variable: str) -> di
 
 def run_job(client: Client, spec: dict[str, Any]) -> DoctorJobResult:
     """Run the job for at most JOB_S seconds, then delete it with its checkpoint. A job named after a drill gets that drill."""
-    name, ranks = spec["name"], spec["resources"]["processes_per_node"]
+    name = spec["name"]
+    ranks = spec["resources"]["processes_per_node"]
     try:
         outcome = _follow(client, client.submit(spec)["id"], ranks, name if name in FAULTS else None)
     except ClientError as error:
@@ -55,7 +60,8 @@ def _follow(client: Client, job_id: str, ranks: int, drill: str | None) -> Docto
             client.drill(job_id, drill, ranks - 1)
             drill = None
         time.sleep(POLL_S)
-    log, state = client.logs(job_id), job["state"]
+    log = client.logs(job_id)
+    state = job["state"]
     how = f"ended as {state}" if state in FINAL else f"is still {state} after {JOB_S} s"
     problem = None if state == "SUCCEEDED" else f"the job {how}: {job['message']}"
     warnings = [warning["message"] for warning in job["warnings"] if warning["reason"] == EventReason.SNAPSHOTS_DEGRADED]

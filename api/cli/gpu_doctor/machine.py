@@ -32,7 +32,8 @@ SHORTEST_SECRET = 6  # hiding values such as "1" would garble the report
 
 def find_gpus() -> tuple[dict[str, Any], list[DetectedGpu] | None]:
     """Return the result of ``workers.health.gpu_inventory``, and its GPUs."""
-    with closing(ProbeProcess({"PYTHONWARNINGS": "ignore"})) as child:  # they would print paths in the home folder
+    # They would print paths in the home folder.
+    with closing(ProbeProcess({"PYTHONWARNINGS": "ignore"})) as child:
         child.send("gpu_inventory.inventory")
         try:
             found = child.result(INVENTORY_S)
@@ -50,7 +51,9 @@ def cluster_has_gpus() -> bool:
 
 
 def describe_machine(versions: Mapping[str, str | None], gpus: list[DetectedGpu]) -> dict[str, str]:
-    shm, locked, secret = shutil.disk_usage("/dev/shm"), resource.getrlimit(resource.RLIMIT_MEMLOCK)[0], find_secrets(os.environ)
+    shm = shutil.disk_usage("/dev/shm")
+    locked = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
+    secret = find_secrets(os.environ)
     settings = [f"{name}={'<secret>' if name in secret else value}" for name, value in sorted(os.environ.items()) if SETTINGS.match(name)]
     return {
         "KeepStep": version("keepstep"),

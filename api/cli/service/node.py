@@ -20,7 +20,8 @@ def replace_membership(state_dir: Path, url: str, token: str, machine: MachineOp
 
     If a check fails, it continues as before. Raises as ``join_client.request_membership``.
     """
-    PinnedServer(url, token).ask(messages.FACTS, None, messages.ServerFacts)  # an expired token must not interrupt jobs
+    # An expired token must not interrupt jobs.
+    PinnedServer(url, token).ask(messages.FACTS, None, messages.ServerFacts)
     systemd.stop_unit(units.NODE, say)
     try:
         say("checking this machine ...")

@@ -71,16 +71,19 @@ def install_server_service(
     if server_record.is_lock_held(settings.state_dir):
         raise SettingsError(f"--service: a server already runs on {settings.state_dir}; stop it with Ctrl-C, and run this command again")
     with server_record.hold_state_lock(settings.state_dir):
-        if embedded_cluster.find_cluster(settings.state_dir):  # outside of the unit, a reboot would kill it before its jobs are saved
+        # Outside of the unit, a reboot would kill it before its jobs are saved.
+        if embedded_cluster.find_cluster(settings.state_dir):
             maintenance.save_and_end_cluster(settings, "must restart inside the service", say)
     given = {"--storage": settings.storage, "--nodes": nodes, "--gpus-per-node": gpus_per_node}
     options = [f"{name}={value}" for name, value in given.items() if value is not None]
     say(f"starting {units.SERVER} ...")
     unit = units.render_server(systemd.PROGRAM, options, systemd.list_mounts())
-    storage = load_storage(settings.state_dir)  # once the files have moved, the old unit would lead to outdated ones
+    # Once the files have moved, the old unit would lead to outdated ones.
+    storage = load_storage(settings.state_dir)
     systemd.install_unit(units.SERVER, unit, _collect_variables(settings), may_go_back=lambda: load_storage(settings.state_dir) == storage)
     _link_as_default(settings.state_dir, say)
-    if (running := read_server_record(settings.state_dir)) is None:
+    running = read_server_record(settings.state_dir)
+    if running is None:
         raise Unavailable(f"{units.SERVER} has stopped again; `journalctl -u {units.SERVER}` shows why")
     return running
 
@@ -97,7 +100,8 @@ def _collect_variables(settings: ServerSettings) -> dict[str, str]:
     for name, path in {"TLS_CERTIFICATE": settings.tls_certificate, "TLS_KEY": settings.tls_key}.items():
         if path is not None and not path.is_absolute():
             values[name] = path.absolute()
-    if (database := sqlite_path(settings.database_url)) and "KEEPSTEP_DATABASE_URL" in os.environ:
+    database = sqlite_path(settings.database_url)
+    if database and "KEEPSTEP_DATABASE_URL" in os.environ:
         values["DATABASE_URL"] = make_url(settings.database_url).set(database=str(database))
     return os.environ | {f"KEEPSTEP_{name}": str(value) for name, value in values.items()}
 

@@ -79,12 +79,15 @@ def install_unit(name: str, unit: str, variables: Mapping[str, str], may_go_back
     """Write, enable and start a service that does not run. Return what it reports once it is ready. Raises Unavailable.
 
     If an update fails and ``may_go_back`` agrees, the service runs as before."""
-    environment_file, previous = Path(units.environment_path(name)), read_environment(name)
+    environment_file = Path(units.environment_path(name))
+    previous = read_environment(name)
     previous_unit = _read_enabled_unit(name)
-    if Path("/etc/needrestart").is_dir():  # or each update of a system library would interrupt the jobs
+    # Or each update of a system library would interrupt the jobs.
+    if Path("/etc/needrestart").is_dir():
         _write(Path("/etc/needrestart/conf.d/keepstep.conf"), "$nrconf{override_rc}{qr(^keepstep-)} = 0;\n", 0o644)
     began = time.time()
-    if (report := _try_unit(name, unit, variables)) is not None:
+    report = _try_unit(name, unit, variables)
+    if report is not None:
         return report
     advice = f"Fix the cause, and run this command again. Its output:\n{_read_journal(name, began)}"
     _systemctl("stop", name)
@@ -133,7 +136,8 @@ def take_notifier() -> Callable[[str], None] | None:
     address = os.environ.pop("NOTIFY_SOCKET", "")
 
     def notify(report: str) -> None:
-        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:  # sd_notify(3)
+        # sd_notify(3).
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.sendto(f"READY=1\nSTATUS={READY}{report}".encode(), "\0" + address[1:] if address[0] == "@" else address)
 
     return notify if address else None

@@ -6,7 +6,8 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 
-SERVER, NODE = "keepstep-server", "keepstep-node"
+SERVER = "keepstep-server"
+NODE = "keepstep-node"
 SAVE_S = 1500  # systemd forces a reboot after 1800 s
 STOP_MARGIN_S = 30
 # Its arguments are `keepstep down`, which refuses while the server starts.

@@ -33,7 +33,8 @@ class AxisScale:
 
 
 def fit_value_scale(values: Sequence[float]) -> AxisScale:
-    low, high = min(values), max(values)
+    low = min(values)
+    high = max(values)
     return AxisScale(low, high, log=low > 0 and high >= LOG_FROM * median_low(values))
 
 

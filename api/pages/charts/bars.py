@@ -13,7 +13,8 @@ LEAST_RANGE = 0.1  # of the median, so that noise between equal ranks stays flat
 
 def draw_stacked_bar(uses: Iterable[tuple[str, str, str, float, float]]) -> Markup:
     """Draw shares from left to right. Each tuple starts with a color and ends with a share."""
-    shapes, x = Markup(), 0.0
+    shapes = Markup()
+    x = 0.0
     for kind, *_, share in uses:
         shapes += Markup('<rect class="b-{}" x="{:.2%}" width="{:.2%}" height="30"/>').format(kind, x, share)
         if share >= 0.14:
@@ -30,9 +31,12 @@ def draw_waterfall_bar(start: float, length: float, kind: str) -> Markup:
 
 def draw_deviations(by_rank: Mapping[int, float], slow: int | None) -> Markup:
     """Draw each rank's distance from the median, given as a share of it. With many ranks, a bar shows the slowest of several."""
-    ranks, each = sorted(by_rank), math.ceil(len(by_rank) / MAX_BARS)
+    ranks = sorted(by_rank)
+    each = math.ceil(len(by_rank) / MAX_BARS)
     groups = [ranks[first : first + each] for first in range(0, len(ranks), each)]
-    most, width, zero = max(LEAST_RANGE, *by_rank.values()), 1 / max(len(groups), 16), 40
+    most = max(LEAST_RANGE, *by_rank.values())
+    width = 1 / max(len(groups), 16)
+    zero = 40
     shapes = Markup('<line class="base" x2="{0:.2%}" y1="{1}" y2="{1}"/>').format(len(groups) * width, zero)
     for number, group in enumerate(groups):
         up = max(-14, max(by_rank[rank] for rank in group) / most * 38)

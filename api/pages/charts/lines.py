@@ -22,10 +22,13 @@ from api.pages import formats
 from api.pages.charts.axes import AxisScale, choose_value_ticks, fit_value_scale
 
 MAX_SERIES = 12
-WIDTH, HEIGHT = 1000, 280  # WIDTH is that of the layer that stretches
+# WIDTH is that of the layer that stretches.
+WIDTH = 1000
+HEIGHT = 280
 COLUMNS = 40
 FEW = 16  # up to this many points, each has a symbol and an error bar. More get a band
-# Each series has its own symbol, so color is never the only difference. The second six are hollow, and their lines dashed.
+# Each series has its own symbol, so color is never the only difference. The second six are hollow,
+# and their lines dashed.
 SHAPES = (
     "M0-4a4 4 0 1 0 .01 0z",
     "M-3.5-3.5h7v7h-7z",
@@ -126,14 +129,17 @@ class ChartDrawing:
     def _grid(self) -> Iterator[str]:
         yield '<g class="lc-grid" aria-hidden="true">'
         for tick in self.chart.y.ticks or choose_value_ticks(self.y):
-            y, label = self._top(tick), escape(self.chart.y.format(tick))
+            y = self._top(tick)
+            label = escape(self.chart.y.format(tick))
             yield f'<line x2="100%" y1="{y}" y2="{y}"/><text x="-10" y="{y + 4}" text-anchor="end">{label}</text>'
         whole = all(point.x % 1 == 0 for series in self.chart.series for point in series.points)
         ticks = self.chart.x.ticks or [tick for tick in choose_value_ticks(self.x) if not whole or tick % 1 == 0]
         labels = [self.chart.x.format(tick) for tick in ticks]
-        crowded = len(labels) * (max(map(len, labels), default=0) + 1) > 36  # characters that fit on a phone
+        # Characters that fit on a phone.
+        crowded = len(labels) * (max(map(len, labels), default=0) + 1) > 36
         for number, (tick, text) in enumerate(zip(ticks, labels, strict=True)):
-            x, kind = self.x.percent(tick), "lc-minor" if crowded and number % 2 else "lc-major"
+            x = self.x.percent(tick)
+            kind = "lc-minor" if crowded and number % 2 else "lc-major"
             yield f'<line x1="{x}" x2="{x}" y1="{HEIGHT}" y2="{HEIGHT + 5}"/>'
             yield f'<text class="{kind}" x="{x}" y="{HEIGHT + 20}" text-anchor="middle">{escape(text)}</text>'
         yield f'<line class="lc-axis" x2="100%" y1="{HEIGHT}" y2="{HEIGHT}"/></g>'
@@ -147,14 +153,14 @@ class ChartDrawing:
             bars = "".join(
                 f"M{self._pair(p.x, p.low)}V{self._top(p.high):g}m-5 0h10M{self._pair(p.x, p.low)}m-5 0h10" for p in known if _has_range(p)
             )
-            spread, marked = f'<path class="lc-bars" d="{bars}"/>', known
+            spread = f'<path class="lc-bars" d="{bars}"/>'
+            marked = known
         else:
             bands = "".join(self._band([*part]) for run in runs for has, part in groupby(run, _has_range) if has)
-            apart = max(1, len(known) // 4)  # each series starts elsewhere, so that symbols do not hide each other
-            spread, marked = (
-                f'<path class="lc-band" d="{bands}"/>',
-                [*known[apart * (number + 1) // (MAX_SERIES + 1) :: apart], *known[-1:]],
-            )
+            # Each series starts elsewhere, so that symbols do not hide each other.
+            apart = max(1, len(known) // 4)
+            spread = f'<path class="lc-band" d="{bands}"/>'
+            marked = [*known[apart * (number + 1) // (MAX_SERIES + 1) :: apart], *known[-1:]]
         paths = f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" preserveAspectRatio="none">{spread}<path class="lc-line" d="{line}"/></svg>'
         symbols = "".join(self._at(point, self._symbol(number)) for point in marked)
         return f'<g class="lc-series lc-n{number} {self._style(number)}">{paths}{symbols}</g>'
@@ -164,7 +170,8 @@ class ChartDrawing:
 
     def _markers(self) -> Iterator[str]:
         for point in (point for series in self.chart.series for point in series.points if point.marker and _is_finite(point.y)):
-            share, y = self.x.share(point.x), 24 if self._top(point.y) < 24 else -14
+            share = self.x.share(point.x)
+            y = 24 if self._top(point.y) < 24 else -14
             anchor = "start" if share < 0.2 else "end" if share > 0.8 else "middle"
             yield self._at(
                 point, f'<g class="lc-marker"><circle r="9"/><text y="{y}" text-anchor="{anchor}">{escape(point.marker)}</text></g>'
@@ -191,9 +198,12 @@ class ChartDrawing:
         """Return the values of one column as text, and as a box beside a vertical line. Each value is that of a real point."""
         exact = all(point.x == x for point in nearest.values())
         heading = f"{self.chart.x.label}: {'' if exact else 'about '}{self.chart.x.format(x)}"
-        texts, rows, dots = [heading], "", ""
+        texts = [heading]
+        rows = ""
+        dots = ""
         for number, point in sorted(nearest.items(), key=lambda item: self._top(item[1].y) if _is_finite(item[1].y) else math.inf):
-            name, show = self.chart.series[number].name, self.chart.y.format
+            name = self.chart.series[number].name
+            show = self.chart.y.format
             value = show(point.y) if point.y is not None and _is_finite(point.y) else "no value"
             spread = f"{show(point.low or 0.0)} to {show(point.high or 0.0)}" if _has_range(point) and point.low != point.high else ""
             note = ", ".join(filter(None, (spread, point.marker)))

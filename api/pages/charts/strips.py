@@ -11,7 +11,8 @@ from markupsafe import Markup
 MAX_BARS = 128  # more would blur on a phone
 MIN_SLOTS = 48  # keeps the bars of a small cluster slim
 MIN_SHARE = 0.005  # keeps one sick node among a thousand visible
-USES = {"used": "in use", "free": "free", "sick": "out of service", "none": "lost"}  # class in the stylesheet: words
+# Class in the stylesheet: words.
+USES = {"used": "in use", "free": "free", "sick": "out of service", "none": "lost"}
 
 
 @dataclass(frozen=True)
@@ -37,11 +38,14 @@ def draw_capacity_strip(capacity: CapacitySummary) -> Markup:
     size = capacity.total.total()
     if size > MAX_BARS:
         slots = [(use, max(capacity.total[use] / size, MIN_SHARE)) for use in USES if capacity.total[use]]
-        whole, gap = sum(width for _, width in slots), MIN_SHARE / 3
+        whole = sum(width for _, width in slots)
+        gap = MIN_SHARE / 3
     else:
         slots = [(use, 1.0) for node in capacity.nodes.values() for use, count in (*node.items(), ("", 1)) for _ in range(count)]
-        whole, gap = max(len(slots) - 1, MIN_SLOTS), 0.26
-    bars, x = [], 0.0
+        whole = max(len(slots) - 1, MIN_SLOTS)
+        gap = 0.26
+    bars = []
+    x = 0.0
     for use, width in slots:
         if use:
             bar = Markup('<rect class="{}" x="{:.2%}" width="{:.2%}" y="{}" height="{}"/>')

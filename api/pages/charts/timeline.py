@@ -16,10 +16,16 @@ from markupsafe import Markup, escape
 
 from api.pages.charts.axes import AxisScale, choose_time_ticks, choose_value_ticks, fit_value_scale
 
-BAR_Y, BAR_HEIGHT, SAVES_Y, CURVE_Y, CURVE_HEIGHT = 46, 28, 79, 112, 150
+BAR_Y = 46
+BAR_HEIGHT = 28
+SAVES_Y = 79
+CURVE_Y = 112
+CURVE_HEIGHT = 150
 WIDTH = 1000  # of the layers that stretch
 MARK_SLOTS = 40
-NAMED, NUMBERED = 0.24, 0.08  # the share of the width that a bar needs for its label on a phone
+# The share of the width that a bar needs for its label on a phone.
+NAMED = 0.24
+NUMBERED = 0.08
 SHAPES = {
     "restart": "M-5.5 0h11l-5.5 9z",
     "move": "M-5 0h10v9h-10z",
@@ -63,7 +69,8 @@ class JobTimeline:
 
 
 def draw_timeline(run: JobTimeline) -> Markup:
-    axis, height = run.axis, CURVE_Y + CURVE_HEIGHT + 8 if run.points else SAVES_Y + 10
+    axis = run.axis
+    height = CURVE_Y + CURVE_HEIGHT + 8 if run.points else SAVES_Y + 10
     layers = {
         "start": _draw_boxes(axis, run.starts, BAR_Y, height - BAR_Y),
         "again": _draw_boxes(axis, run.recoveries, BAR_Y, height - BAR_Y),
@@ -108,7 +115,8 @@ def _draw_strokes(axis: AxisScale, times: Iterable[float], y: int, height: int, 
 def _draw_time_grid(axis: AxisScale, height: int) -> Iterator[str]:
     yield '<g class="grid">'
     for number, (at, label) in enumerate(choose_time_ticks(axis)):
-        x, kind = axis.percent(at), "minor" if number % 2 else "major"
+        x = axis.percent(at)
+        kind = "minor" if number % 2 else "major"
         anchor = "start" if axis.share(at) < 0.06 else "end" if axis.share(at) > 0.94 else "middle"
         yield f'<line class="{kind}" x1="{x}" x2="{x}" y1="18" y2="{height}"/>'
         yield f'<text class="{kind}" x="{x}" y="11" text-anchor="{anchor}">{label}</text>'
@@ -117,7 +125,8 @@ def _draw_time_grid(axis: AxisScale, height: int) -> Iterator[str]:
 
 def _draw_bar_labels(run: JobTimeline) -> Iterator[str]:
     for number, (start, end) in run.attempts.items():
-        if (width := run.axis.share(end) - run.axis.share(start)) >= NUMBERED:
+        width = run.axis.share(end) - run.axis.share(start)
+        if width >= NUMBERED:
             word = "Attempt " if width >= NAMED else '<tspan class="wide">Attempt </tspan>' if width >= NAMED / 2 else ""
             yield f'<text class="on-bar" x="{run.axis.percent(start)}" dx="6" y="{BAR_Y + 21}">{word}{number}</text>'
 
@@ -132,7 +141,9 @@ def _draw_curve(run: JobTimeline, height: int) -> Iterator[str]:
     def y(value: float) -> float:
         return round(CURVE_Y + (1 - scale.share(value)) * CURVE_HEIGHT, 1)
 
-    line, ranges, joined = "", "", False
+    line = ""
+    ranges = ""
+    joined = False
     for point in run.points:
         x = round(run.axis.share(point.at) * WIDTH, 1)
         if point.mean is not None:
@@ -142,7 +153,8 @@ def _draw_curve(run: JobTimeline, height: int) -> Iterator[str]:
         joined = point.mean is not None
     ticks = choose_value_ticks(scale)
     yield _draw_layers({"base": "".join(f"M0 {y(tick)}H{WIDTH}" for tick in ticks), "range": ranges, "curve": line}, height)
-    if (last := run.points[-1]).mean is not None:
+    last = run.points[-1]
+    if last.mean is not None:
         yield _draw_at(run.axis, last.at, y(last.mean), '<circle class="now" r="3.5"/>')
     yield from (f'<text class="value" y="{y(tick) - 4:.0f}">{tick:,.7g}</text>' for tick in ticks)
 
@@ -153,6 +165,7 @@ def _draw_markers(run: JobTimeline) -> Iterator[str]:
         slots[int(run.axis.share(mark.at) * MARK_SLOTS) if len(run.marks) > MARK_SLOTS else len(slots)].append(mark)
     for marks in slots.values():
         mark = max(marks, key=lambda mark: mark.weight)
-        text, href = escape(mark.text + (f" {len(marks) - 1:,} more around this time." if marks[1:] else "")), escape(mark.href)
+        text = escape(mark.text + (f" {len(marks) - 1:,} more around this time." if marks[1:] else ""))
+        href = escape(mark.href)
         shape = f'<path class="hit" d="M-9-6h18v56H-9z"/><path class="bite" d="M-4 17h8l-4 7z"/><path d="{SHAPES[mark.shape]}"/>'
         yield f'<a class="mark is-{mark.shape}" href="{href}"><title>{text}</title>{_draw_at(run.axis, mark.at, 28, shape)}</a>'

@@ -21,7 +21,9 @@ from orchestrator.core.model.entities import Job
 from orchestrator.errors import Unavailable
 from orchestrator.use_cases import UseCases
 
-POINTS, OFFERED = 200, 20  # of each curve; other jobs to choose from
+# Of each curve; other jobs to choose from.
+POINTS = 200
+OFFERED = 20
 WAIT_S = 10.0  # for storage
 router = APIRouter(route_class=threads.PooledRoute)
 _THREADS = threads.RequestPool("curves-page", 2)
@@ -36,7 +38,8 @@ async def curves_page(
     x: Literal["step", "time"] = "step",
     q: JobSearchParam = "",
 ) -> Response:
-    if len(refs := dict.fromkeys(job or ())) > MAX_SERIES:
+    refs = dict.fromkeys(job or ())
+    if len(refs) > MAX_SERIES:
         message = f"a chart shows at most {MAX_SERIES} jobs, and you chose {len(refs)}; go back and choose fewer"
         raise validation_error([FieldProblem(field="job", message=message)])
     jobs = await _THREADS.run(lambda: {found.id: found for found in map(here.service.job, refs)})

@@ -22,7 +22,8 @@ FeedFilter = Literal["notable", "ends", "failures", "preemptions", "warnings", "
 
 @router.get("/feed")
 def feed_page(request: Request, here: ServerContext, show: FeedFilter = "notable", cursor: CursorParam = None) -> Response:
-    now, topics = here.clock.now(), None if show == "all" else [*FeedTopic] if show == "notable" else [FeedTopic(show)]
+    now = here.clock.now()
+    topics = None if show == "all" else [*FeedTopic] if show == "notable" else [FeedTopic(show)]
     items, following = here.queries.feed.page(topics, threads.PAGE, cursor)
     is_buried = following is not None and cursor is None and show == "notable"
     overview = _build_overview(here, now - 30 * DAY) if is_buried else []

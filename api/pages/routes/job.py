@@ -37,10 +37,16 @@ from orchestrator.services.jobs.results.metric_history import MetricHistory
 from orchestrator.use_cases import UseCases
 from workers.contract.messages import Incident
 
-FEW, PAGE = 5, 50  # rows on the job's page, and on the page of a list
+# Rows on the job's page, and on the page of a list.
+FEW = 5
+PAGE = 50
 MEMBERS = 100  # on the page of a set
-POINTS, CHECKPOINTS = 400, 200  # on the timeline
-FIRST_WAIT_S, POLL_WAIT_S = 0.5, 3.0  # for storage; a poll adds the curve that was too slow for the first paint
+# On the timeline.
+POINTS = 400
+CHECKPOINTS = 200
+# For storage; a poll adds the curve that was too slow for the first paint.
+FIRST_WAIT_S = 0.5
+POLL_WAIT_S = 3.0
 router = APIRouter(prefix="/jobs/{ref}", route_class=threads.PooledRoute)
 _THREADS = threads.RequestPool("job-page", 2)
 _page = partial(rendering.render_page, few=FEW, bars=bars, shapes=SHAPES, performance=performance)
@@ -63,7 +69,8 @@ async def job_page(
     ledger, incidents = await _THREADS.run(_read_records, here, job)
     attempts = [attempt for attempt, _ in ledger.attempts]
     offered = list_time_ranges(job, attempts, incidents, here.clock.now()) if attempts else {}
-    span, curve = span if span in offered else "all", TimelineCurve()
+    span = span if span in offered else "all"
+    curve = TimelineCurve()
     if attempts:
         read = partial(_read_curve, here.metrics_of(job), metric, None if span == "all" else offered[span][1].low)
         wait_s = POLL_WAIT_S if rendering.is_poll(request) else FIRST_WAIT_S
@@ -76,7 +83,8 @@ async def job_page(
 
 def _render_experiment(request: Request, here: UseCases, job: Job, sort: int | None, descending: bool) -> Response:
     """``sort``: the number of a column of a sweep's table."""
-    report, is_sweep = here.reports.report(job, MEMBERS), job.spec.sweep is not None
+    report = here.reports.report(job, MEMBERS)
+    is_sweep = job.spec.sweep is not None
     return _page(
         request,
         "report/page.html",
@@ -166,7 +174,8 @@ def _read_warnings(here: UseCases, job: Job) -> list[JobEvent]:
 def _read_curve(history: MetricHistory, wanted: str, since: float | None) -> TimelineCurve:
     """Read one metric from the Unix time ``since`` on. The history is ordered by step, so a first, coarse read finds that step."""
     names = history.names()
-    if (name := wanted if wanted in names else choose_main_metric(names)) is None:
+    name = wanted if wanted in names else choose_main_metric(names)
+    if name is None:
         return TimelineCurve()
 
     def read(from_step: int) -> list[TimelinePoint]:
@@ -191,7 +200,8 @@ def _render_overview(
     span: str,
     outputs: list[JobFileEntry],
 ) -> Response:
-    now, attempts = here.clock.now(), [attempt for attempt, _ in ledger.attempts]
+    now = here.clock.now()
+    attempts = [attempt for attempt, _ in ledger.attempts]
     reports = ledger.newest.ranks if ledger.newest else ()
     ranks = performance.build_rank_rows(reports)
     forecast = here.costs.forecast([job])[job.id]

@@ -16,7 +16,8 @@ from api.rest.routes.logs import find_lines
 from orchestrator.adapters.storage.log_search import MAX_LINES, MAX_S, LogSearchResult
 from orchestrator.errors import Unavailable
 
-WAIT_S = MAX_S + 2  # on storage that is only slow, a search stops after MAX_S and returns what it has
+# On storage that is only slow, a search stops after MAX_S and returns what it has.
+WAIT_S = MAX_S + 2
 router = APIRouter()
 OptionalNumberParam = Annotated[
     NonNegativeInt | None, BeforeValidator(lambda text: text or None), Query(description="0 or more; empty means all.")
@@ -34,7 +35,9 @@ async def log(
     generation: OptionalNumberParam = None,
 ) -> Response:
     job = await threads.STREAMS.run(here.service.job, ref)
-    found, status, problem = LogSearchResult([], complete=True), 200, ""
+    found = LogSearchResult([], complete=True)
+    status = 200
+    problem = ""
     try:
         found = await find_lines(here, job, search, rank, generation, MAX_LINES, WAIT_S)
     except HttpError as error:

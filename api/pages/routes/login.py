@@ -17,11 +17,13 @@ from orchestrator.principal import Principal
 
 HOME = "/jobs"
 SINGLE_SIGN_ON_S = 12 * 3600  # then the provider is asked again, which may have removed the user
-LOCAL = re.compile(r"/(?![/\\])[!-~]{0,999}")  # browsers read //host and /\host as another site, and drop tabs and line breaks first
+# Browsers read //host and /\host as another site, and drop tabs and line breaks first.
+LOCAL = re.compile(r"/(?![/\\])[!-~]{0,999}")
 NOT_REVOKED = (
     "this browser is signed out, but the database did not answer, so copies of its cookie stay valid. If there may be any, change the token"
 )
-public, router = APIRouter(), APIRouter()
+public = APIRouter()
+router = APIRouter()
 
 
 def choose_redirect_path(wanted: str) -> str:
@@ -37,10 +39,13 @@ async def home() -> Response:
 @public.get("/login")
 async def login_form(request: Request, next: str = HOME, code: str = "") -> Response:
     """Show the form, or exchange the ``code`` of a login link for a session."""
-    known, wanted = credentials.get_verifier(request), choose_redirect_path(next)
-    link_id, present = known.links.read_ticket_id(code), await known.verify_session(request)
+    known = credentials.get_verifier(request)
+    wanted = choose_redirect_path(next)
+    link_id = known.links.read_ticket_id(code)
+    present = await known.verify_session(request)
     principal = None if link_id is None else await known.verify_ticket(request, link_id)
-    if principal and present and present.user != principal.user:  # else another site could swap the session
+    # Else another site could swap the session.
+    if principal and present and present.user != principal.user:
         raise HttpError(403, "cross_origin", f"this link is for {principal.user}, but you are {present.user}; sign out first")
     if link_id is not None and principal and await known.sessions.use_link(link_id):
         return await _start_session(request, principal, wanted, "with a login link")
@@ -56,9 +61,11 @@ async def sign_in(request: Request) -> Response:
     """Exchange a token for a session."""
     if not connections.is_small_login(request.scope):
         raise HttpError(413, "body_too_large", f"the login form may have {connections.LOGIN_BYTES} bytes; paste only the token")
-    fields, known = await forms.read_form_fields(request), credentials.get_verifier(request)
+    fields = await forms.read_form_fields(request)
+    known = credentials.get_verifier(request)
     wanted = choose_redirect_path(fields.get("next", HOME))
-    if (principal := await known.verify_token(request, fields.get("token", "").strip().encode())) is None:
+    principal = await known.verify_token(request, fields.get("token", "").strip().encode())
+    if principal is None:
         await known.refuse(request, "the token is unknown, revoked or expired")
         return _render_login_form(request, wanted, "token")
     if principal.token is not None and "origin" in request.headers and not sessions.is_same_origin(request.headers):
@@ -76,12 +83,14 @@ async def to_provider(request: Request, next: str = HOME) -> Response:
 
 @public.get(f"{auth.SINGLE_SIGN_ON}/callback")
 async def from_provider(request: Request) -> Response:
-    provider, known = _require_provider(request), credentials.get_verifier(request)
+    provider = _require_provider(request)
+    known = credentials.get_verifier(request)
     wanted = request.session.pop("next", HOME)
     try:
         async with provider.slot():
             email = await provider.email(request)
-        if (principal := await credentials.LOOKUPS.ask(known.users.sign_in, email, SINGLE_SIGN_ON_S)) is None:
+        principal = await credentials.LOOKUPS.ask(known.users.sign_in, email, SINGLE_SIGN_ON_S)
+        if principal is None:
             raise single_sign_on.SignInError(f"KeepStep has no user {email[:200]}; ask an admin to add you")
     except single_sign_on.SignInError as error:
         await known.refuse(request, str(error))
@@ -90,7 +99,8 @@ async def from_provider(request: Request) -> Response:
 
 
 def _require_provider(request: Request) -> single_sign_on.OidcProvider:
-    if (provider := single_sign_on.get_provider(request)) is None:
+    provider = single_sign_on.get_provider(request)
+    if provider is None:
         raise HttpError(404, "no_such_route", "single sign-on is not set up")
     return provider
 
@@ -113,8 +123,10 @@ async def sign_out(request: Request) -> Response:
 
 async def _start_session(request: Request, principal: Principal, path: str, how: str) -> Response:
     """Start a session, or renew the current one so that forms in other tabs stay valid."""
-    known, current = credentials.get_verifier(request), None
-    with suppress(Unavailable):  # the first admin can sign in without the database, to see what is wrong
+    known = credentials.get_verifier(request)
+    current = None
+    # The first admin can sign in without the database, to see what is wrong.
+    with suppress(Unavailable):
         current = await known.sessions.active(request)
         await known.record_login(request, principal, how)
     return _with_cookie(request, redirect(path), known.sessions.create(principal, current), sessions.SESSION_S)

@@ -31,7 +31,8 @@ BREAKER = "/nodes/-/breaker/reset"  # too deep to collide with the page of a nod
 
 @router.get("/nodes")
 def nodes_page(request: Request, here: ServerContext, q: JobSearchParam = "", cursor: CursorParam = None) -> Response:
-    records, q = here.nodes.stored_records(), q.strip()
+    records = here.nodes.stored_records()
+    q = q.strip()
     urgency = {record.name: nodes.rate_urgency(record) for record in records}
     found = [record for record in records if not q or nodes.matches_search(record, q)]
     on_page, following = paginate(sorted(found, key=lambda record: urgency[record.name]), threads.PAGE, cursor)

@@ -79,7 +79,8 @@ async def _advance(here: UseCases, request: Request, parent: Job | None, draft: 
     if draft.stage == "edit":
         return _render_editor(request, parent, draft)
     try:
-        draft.bundle, draft.code_of = await _choose_bundle(here, draft, forms.get_uploaded_file(request)), ""
+        draft.bundle = await _choose_bundle(here, draft, forms.get_uploaded_file(request))
+        draft.code_of = ""
         spec = await THREADS.run(spec_form.parse_spec, draft.spec, draft.bundle, parent.spec if parent else None)
         if spec.bundle is not None and not await threads.BUNDLES.ask(here.bundles.renew, spec.bundle):
             raise InvalidSpecError(FieldError("bundle", "the server does not have this code; choose a zip"))
@@ -115,7 +116,8 @@ def _render_review(here: UseCases, request: Request, parent: Job | None, draft: 
     if parent is None:
         origin = here.validator.starts_from(here.validator.with_defaults(spec))
     else:
-        spec, origin = with_changes(_submitted_spec(parent), changes), here.submission.retry_starts_from(parent, draft.start_step())
+        spec = with_changes(_submitted_spec(parent), changes)
+        origin = here.submission.retry_starts_from(parent, draft.start_step())
     complete = here.validator.with_defaults(spec)
     warnings = here.validator.check_script(complete)
     plan = serialize_plan(here.planner.plan(complete), origin, complete.caveat, chosen_values(complete, list_unset_fields(spec)), warnings)

@@ -47,7 +47,8 @@ def usage_page(
     if csv:
         return _download_csv(here, group_by, since, until, f"usage-{first}-to-{last}.csv")
     days, totals = here.costs.usage("day", since, until)
-    days, idle = usage.fill_missing_days(days, first, min(last, today)), here.costs.idle(since, until)
+    days = usage.fill_missing_days(days, first, min(last, today))
+    idle = here.costs.idle(since, until)
     groups = days[::-1] if group_by == "day" else here.costs.usage(group_by, since, until)[0]
     rows, following = paginate(groups, threads.PAGE, cursor)
     unit = usage.choose_unit(totals, idle, here.costs.currency)

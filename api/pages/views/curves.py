@@ -34,12 +34,14 @@ def build_comparison_chart(curves: Sequence[JobCurve], metric: str, by_time: boo
     """Leave out jobs without values. Time counts from each job's own start, so that jobs of different days can be compared."""
     drawn = [curve for curve in curves if curve.points]
     xs = [_elapsed_seconds(curve) if by_time else [float(point[0]) for point in curve.points] for curve in drawn]
-    axis, unit = ChartAxis("Step", formats.count), 1
+    axis = ChartAxis("Step", formats.count)
+    unit = 1
     if by_time:
         longest = max((max(each) for each in xs), default=0.0)
         word, unit = next(((word, seconds) for word, seconds in UNITS.items() if longest >= 3 * seconds), ("Seconds", 1))
         axis = ChartAxis(f"{word} since the job started", from_zero=True)
-    namesakes, series = Counter(curve.job.name for curve in drawn), []
+    namesakes = Counter(curve.job.name for curve in drawn)
+    series = []
     for (job, _, found, _), along in zip(drawn, xs, strict=True):
         values = (point[2:] if len(drawn) <= MAX_BANDS else (point[2], None, None) for point in found)
         points = [ChartPoint(x / unit, mean, low, high) for x, (mean, low, high) in zip(along, values, strict=True)]
@@ -49,5 +51,6 @@ def build_comparison_chart(curves: Sequence[JobCurve], metric: str, by_time: boo
 
 def _elapsed_seconds(curve: JobCurve) -> list[float]:
     times = [datetime.fromisoformat(point[1]).timestamp() for point in curve.points]
-    start = min(curve.job.started_at or times[0], *times)  # a node's clock may be behind the server's
+    # A node's clock may be behind the server's.
+    start = min(curve.job.started_at or times[0], *times)
     return [at - start for at in times]

@@ -24,7 +24,8 @@ FILTERS = {
     "all": "Every event",
 }
 SHAPES = {FeedTone.GOOD: "succeeded", FeedTone.NEUTRAL: "cancelled", FeedTone.WARNING: "warning", FeedTone.BAD: "failed"}
-DECIDED_BY_JOB = (*CURED_BY, Reason.NON_FINITE, Reason.UNREACHABLE)  # the reasons that ``has_overcome`` knows
+# The reasons that ``has_overcome`` knows.
+DECIDED_BY_JOB = (*CURED_BY, Reason.NON_FINITE, Reason.UNREACHABLE)
 # Why trouble is over. Its own message still sounds urgent.
 OUTCOMES: dict[str, str] = {
     **dict.fromkeys((*CURED_BY, Reason.NON_FINITE), "The job rolled back, and got past it."),
@@ -52,7 +53,8 @@ class FeedRow(NamedTuple):
 
 
 def build_feed_row(item: FeedItem, now: float) -> FeedRow:
-    time, notable = to_local_time(item.at), NOTABLE.get(item.reason)
+    time = to_local_time(item.at)
+    notable = NOTABLE.get(item.reason)
     day = {0: "Today", 1: "Yesterday"}.get((to_local_time(now).date() - time.date()).days, f"{time:%A, %b} {time.day}, {time.year}")
     shape, title = (SHAPES[notable.tone], notable.title) if notable else ("", item.reason)
     if item.is_over:
@@ -71,7 +73,8 @@ def sum_up_warnings(nodes: Mapping[str, NodeAdvice]) -> list[FeedItem]:
 
 def has_overcome(job: Job, item: FeedItem, warnings: Sequence[JobEvent]) -> bool:
     """Return whether the job's record shows that the trouble of ``item`` is over."""
-    if item.reason == Reason.UNREACHABLE:  # no event `Recovered` follows if the ranks have trained on
+    # No event `Recovered` follows if the ranks have trained on.
+    if item.reason == Reason.UNREACHABLE:
         return job.state in (JobState.RUNNING, JobState.SUCCEEDED) and job.reason != Reason.UNREACHABLE
     if item.reason == Reason.NON_FINITE:  # it precedes the warning `Diverged` in its generation
         diverged = {(each.attempt, each.generation) for each in warnings if each.reason == EventReason.DIVERGED}

@@ -13,7 +13,9 @@ from orchestrator.core.model.states import JobState
 from orchestrator.core.placement.estimates import estimated_start
 from workers.contract.messages import RankReport
 
-QUIET_S, QUIET_STEPS = 60.0, 5  # a pause must exceed both to be mentioned
+# A pause must exceed both to be mentioned.
+QUIET_S = 60.0
+QUIET_STEPS = 5
 
 
 @dataclass(frozen=True)

@@ -98,7 +98,8 @@ class IncidentView:
 
     @property
     def title(self) -> str:
-        cause, rank = self.record.cause, self.record.blamed_rank
+        cause = self.record.cause
+        rank = self.record.blamed_rank
         title = TITLES.get(cause, cause).replace("{who}", "Training" if rank is None else f"Rank {rank}")
         return f"Drill: {title}" if self.record.drill else title
 

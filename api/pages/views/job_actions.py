@@ -16,7 +16,8 @@ FAULTS: dict[DrillFault, str] = {
     "agent": "Kill the agent on the rank’s node",
     "corrupt_checkpoint": "Damage the newest checkpoint for good",
 }
-ORDER = (JobVerb.SUSPEND, JobVerb.RESUME, JobVerb.RETRY, JobVerb.CANCEL, JobVerb.DELETE)  # the harmful ones last
+# The harmful ones last.
+ORDER = (JobVerb.SUSPEND, JobVerb.RESUME, JobVerb.RETRY, JobVerb.CANCEL, JobVerb.DELETE)
 
 
 def list_job_actions(job: Job) -> list[str]:

@@ -77,6 +77,7 @@ def explain_state(job: Job, now: float) -> str:
     if job.set_state is None and job.state is JobState.RUNNING and job.desired is DesiredJobState.RUN and job.unreachable_since is None:
         return "It has reported no steps." if job.step is None else ""
     parts = job.message.split("; ")
-    if (start := estimated_start(job, now)) is not None:
+    start = estimated_start(job, now)
+    if start is not None:
         parts.append(f"likely to start {ago(start, now) if start > now + 1 else 'now'}")
     return " ".join(FIRST_WORD.sub(lambda word: word[0].capitalize(), part).removesuffix(".") + "." for part in parts if part)

@@ -12,7 +12,10 @@ from markupsafe import escape
 from orchestrator.adapters.storage.log_search import LogSearchResult
 
 MAX_BYTES = 90_000  # of HTML, so that the page stays below 100 kB
-LINE_BYTES, MATCH_BYTES, HEADING_BYTES = 14, 13, 60  # of the markup around the text
+# Of the markup around the text.
+LINE_BYTES = 14
+MATCH_BYTES = 13
+HEADING_BYTES = 60
 UNPRINTABLE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f\u202a-\u202e\u2066-\u2069]")
 
 
@@ -32,15 +35,19 @@ def build_log_rows(found: LogSearchResult, search: str) -> list[LogRow]:
     """Return the newest lines that fit on a page, in time order.
 
     Without times, each rank's lines stay together. Rank 0 then comes last, because most scripts print their progress there."""
-    pattern, kept, size = re.compile(re.escape(search), re.IGNORECASE), list[LogRow](), 0
+    pattern = re.compile(re.escape(search), re.IGNORECASE)
+    kept = list[LogRow]()
+    size = 0
     for line in found.lines:
         text = UNPRINTABLE.sub("", line.text)
         size += len(escape(text).encode()) + LINE_BYTES + MATCH_BYTES * bool(search)
         size += HEADING_BYTES * (not kept or kept[-1].generation != line.generation)
         if size > MAX_BYTES:
             break
-        start, end = match.span() if (match := pattern.search(text)) else (0, 0)
+        match = pattern.search(text)
+        start, end = match.span() if match else (0, 0)
         kept.append(LogRow(line.generation, line.rank, line.at, text[:start], text[start:end], text[end:]))
     kept.reverse()
     by_rank = groupby(sorted(kept, key=lambda row: -row.rank), lambda row: row.rank)
-    return [*heapq.merge(*([*own] for _, own in by_rank), key=lambda row: (row.generation, row.at))]  # a clock may jump back, so no sort
+    # A clock may jump back, so no sort.
+    return [*heapq.merge(*([*own] for _, own in by_rank), key=lambda row: (row.generation, row.at))]

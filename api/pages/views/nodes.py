@@ -74,7 +74,9 @@ def matches_search(record: NodeRecord, text: str) -> bool:
 
 def summarize_capacity(records: Sequence[NodeRecord]) -> CapacitySummary:
     """Count what jobs hold and what is left. A part of a CPU counts as a whole one."""
-    on_gpus, nodes, total = any(node.gpus for record in records for node in record.workers), {}, Counter[str]()
+    on_gpus = any(node.gpus for record in records for node in record.workers)
+    nodes = {}
+    total = Counter[str]()
     for record in records:
         size = sum(int(node.gpus if on_gpus else node.cpus) for node in record.workers)
         idle = sum(int(node.free_gpus if on_gpus else node.free_cpus) for node in record.workers)
@@ -124,7 +126,8 @@ def split_remedy(view: NodeView) -> list[tuple[str, str]]:
 
 
 def build_node_row(view: NodeView, usage: Usage | None) -> NodeRow:
-    record, usage = view.record, usage or Usage()
+    record = view.record
+    usage = usage or Usage()
     shape = "quarantined" if record.reachable and rate_urgency(record) is NodeUrgency.NEEDS_YOU else SHAPES[view.advice.status]
     host = {"CPU": shade_cell(usage.cpu_percent), "Memory": shade_cell(usage.memory_percent)}
     return NodeRow(

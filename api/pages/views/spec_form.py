@@ -55,17 +55,20 @@ def parse_spec(text: str, bundle: str, parent: JobSpec | None) -> JobSpec:
 
 def _fill_nulls(fields: dict[str, Any], key: str, old: dict[str, str]) -> list[str]:
     """Replace nulls in the section ``key`` with ``old`` values. Return their names."""
-    if not isinstance(section := fields.get(key), dict):
+    section = fields.get(key)
+    if not isinstance(section, dict):
         return []
     names = [name for name in old if section.get(name, "") is None]
-    fields[key] = section | {name: old[name] for name in names}  # a copy, or a YAML alias would show the values in another field
+    # A copy, or a YAML alias would show the values in another field.
+    fields[key] = section | {name: old[name] for name in names}
     return names
 
 
 def diff_specs(parent: JobSpec, edited: JobSpec) -> dict[str, Any]:
     """Return the changes for a retry by dotted field name. None removes an entry."""
     spec, secrets = split_secret_values(edited)
-    old, new = _flatten_spec(parent), _flatten_spec(spec)
+    old = _flatten_spec(parent)
+    new = _flatten_spec(spec)
     removed = dict.fromkeys(old.keys() - new.keys())
     changed = {name: value for name, value in new.items() if value != old.get(name)}
     return removed | changed | {f"secrets.{name}": value for name, value in secrets.items()}

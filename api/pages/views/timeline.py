@@ -17,7 +17,9 @@ from orchestrator.core.model.states import JobState
 from workers.contract.messages import Incident
 
 RECENT = {"24h": ("24 h", 86400), "6h": ("6 h", 21600), "1h": ("1 h", 3600), "10min": ("10 min", 600)}
-MENU_BYTES, OPTION_BYTES = 40_000, 26  # of HTML: the menu of metrics, and the markup around each name
+# Of HTML: the menu of metrics, and the markup around each name.
+MENU_BYTES = 40_000
+OPTION_BYTES = 26
 MARGIN = 0.05  # of the range, before the last incident
 
 
@@ -85,6 +87,7 @@ def _is_visible(axis: AxisScale, start: float, end: float) -> bool:
 
 
 def _build_marker(incident: Incident, now: float) -> IncidentMarker:
-    view, seconds = IncidentView(incident), incident.recovery_seconds
+    view = IncidentView(incident)
+    seconds = incident.recovery_seconds
     text = f"{formats.when(incident.at, now)}: {view.title}." + ("" if seconds is None else f" Back after {formats.duration(seconds)}.")
     return IncidentMarker(incident.at, view.shape, view.href, text, float("inf") if incident.recovered_at is None else seconds or 0.0)

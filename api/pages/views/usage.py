@@ -19,7 +19,8 @@ from orchestrator.core.model.periods import BucketAmounts
 from orchestrator.services.jobs.results.costs import UsageSubtotal
 from workers.contract.timesheet import Bucket
 
-GPU_HOURS, CPU_HOURS = "GPU hours", "CPU hours"
+GPU_HOURS = "GPU hours"
+CPU_HOURS = "CPU hours"
 DAY_TICKS = 7
 # By the colors of ``USES``, for readers who do not train models.
 MEANINGS = {

@@ -36,7 +36,8 @@ def usage(
     cursor: CursorParam = None,
 ) -> schemas.UsageReport:
     """Includes running and deleted jobs. Only the part of a job between `from` and `to` counts."""
-    start, end = parse_time_param("from", since), parse_time_param("to", until)
+    start = parse_time_param("from", since)
+    end = parse_time_param("to", until)
     if start is not None and end is not None and end <= start:
         raise validation_error(
             [schemas.FieldProblem(field="to", message="must be later than `from`; for a single day, name the day after it")]

@@ -127,7 +127,8 @@ def _find(here: UseCases, ref: str, path: str) -> tuple[JobFileReader, JobFileEn
 
 def _parse_range(header: str, size: int) -> tuple[int, int] | None:
     """Return the start and the end of a range. None: send everything, as HTTP allows for ranges that a server does not support."""
-    first, last = match.groups() if (match := RANGE.fullmatch(header)) else (None, None)
+    match = RANGE.fullmatch(header)
+    first, last = match.groups() if match else (None, None)
     if first is None:
         return None if last is None else (max(0, size - int(last)), size)
     return int(first), size if last is None else min(size, int(last) + 1)

@@ -53,7 +53,8 @@ async def healthz() -> Health:
 
 async def _has_own_token(request: Request) -> bool:
     """Users' tokens do not count, because a health check must not wait for their lookup. A wrong one is delayed like any guess."""
-    known, given = credentials.get_verifier(request), request.headers.get("authorization", "").partition(" ")[2]
+    known = credentials.get_verifier(request)
+    given = request.headers.get("authorization", "").partition(" ")[2]
     if not given or SECRET.fullmatch(given):
         return False
     if await known.verify_token(request, given.encode("latin-1")):
@@ -66,7 +67,9 @@ async def _has_own_token(request: Request) -> bool:
 def readyz(status: ServerStatus, has_own_token: Annotated[bool, Depends(_has_own_token)]) -> JSONResponse:
     """Returns 200 if the database accepts writes and the control loop finished a pass within the last 30 s, on whichever server leads.
     Otherwise returns 503. Needs no token."""
-    age, detail, problem = None, "the database responds and the reconciler works", status.cluster_problem()
+    age = None
+    detail = "the database responds and the reconciler works"
+    problem = status.cluster_problem()
     if problem is not None and not has_own_token:  # Ray's errors name addresses and paths
         problem = NOT_CONNECTED
     try:

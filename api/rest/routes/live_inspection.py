@@ -23,13 +23,15 @@ from workers.contract.execs import CHUNK_BYTES, ExecInput, Terminal
 router = APIRouter(prefix="/jobs/{ref}", tags=["inside a job"], responses=error_responses(404, 409, 422), route_class=threads.PooledRoute)
 ExecId = Annotated[str, Path(min_length=1, max_length=100, description="Id of the command, 1 to 100 characters.")]
 COMMAND_BYTES = 16 * 1024
-_OUTPUT = threads.RequestPool("exec-output", 8)  # they mostly wait; more would use up the calls to Ray that the control loop needs too
+# They mostly wait; more would use up the calls to Ray that the control loop needs too.
+_OUTPUT = threads.RequestPool("exec-output", 8)
 
 
 def _validate_command(command: list[str]) -> list[str]:
     if command[:1] == [""] or any("\0" in word for word in command):
         raise make_spec_error("must not contain NUL (\\u0000), and its first string must not be empty")
-    if (size := sum(len(word.encode()) + 1 for word in command)) > COMMAND_BYTES:
+    size = sum(len(word.encode()) + 1 for word in command)
+    if size > COMMAND_BYTES:
         raise make_spec_error(f"has {size} bytes; at most {COMMAND_BYTES} are possible, send long text as input")
     return command
 

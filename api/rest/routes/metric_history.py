@@ -63,6 +63,7 @@ async def _build_response(here: ServerContext, ref: str, read: Callable[[MetricH
         curves, following = read(here.metrics_of(job))
         items = [schemas.Metric(name=name, points=points) for name, points in curves.items()]
         cursor = None if following is None else str(following)
-        return Page[schemas.Metric].model_construct(items=items, next_cursor=cursor).model_dump_json()  # validation would copy every point
+        # Validation would copy every point.
+        return Page[schemas.Metric].model_construct(items=items, next_cursor=cursor).model_dump_json()
 
     return Response(await threads.get_metrics_pool(job.spec.checkpoint.storage).ask(body), media_type="application/json")

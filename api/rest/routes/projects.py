@@ -71,7 +71,8 @@ class ProjectRequest(BaseModel):
 @router.get("/projects", summary="List projects")
 def projects(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Project]:
     """By name. Every user sees all projects, because their quotas explain why jobs wait."""
-    (found, following), warning = paginate(here.projects.all(), limit, cursor), here.projects.describe_overbooking()
+    (found, following) = paginate(here.projects.all(), limit, cursor)
+    warning = here.projects.describe_overbooking()
     return Page[schemas.Project](items=[serialize_project(view, here.principal, warning) for view in found], next_cursor=following)
 
 

@@ -38,7 +38,8 @@ class TargetRequest(BaseModel):
     @classmethod
     def _text(cls, value: object) -> object:
         if not isinstance(value, str):
-            raise make_spec_error("must be one URL, as a string")  # the usual message would quote the value
+            # The usual message would quote the value.
+            raise make_spec_error("must be one URL, as a string")
         return value
 
 
@@ -72,7 +73,8 @@ def _serialize_receiver(target: NotificationReceiver, waiting: int) -> schemas.T
 @router.get("/targets", summary="List the targets of notices")
 def targets(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Target]:
     """By name, with when each last failed and why. The server's setting `webhook_url` appears as a target of that name."""
-    (found, following), waiting = paginate(here.targets.all(), limit, cursor), here.targets.waiting()
+    (found, following) = paginate(here.targets.all(), limit, cursor)
+    waiting = here.targets.waiting()
     return Page[schemas.Target](items=[_serialize_receiver(target, waiting.get(target.id, 0)) for target in found], next_cursor=following)
 
 

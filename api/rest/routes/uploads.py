@@ -34,7 +34,8 @@ BYTES: dict[str, Any] = {
     "requestBody": {"required": True, "content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}
 }
 STORE_S = 240.0  # the client gives up after 300 s
-_PARTS, _STORAGE = threads.RequestPool("upload-parts"), threads.RequestPool("upload-lists")
+_PARTS = threads.RequestPool("upload-parts")
+_STORAGE = threads.RequestPool("upload-lists")
 
 
 class PartOut(BaseModel):
@@ -75,7 +76,8 @@ async def put_part(here: ServerContext, request: Request, upload_id: UploadId, c
 @router.get("", summary="List uploads")
 async def uploads(here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None) -> Page[schemas.Upload]:
     """Newest first: your own, and those that jobs of your projects have used."""
-    stored, visible = await _STORAGE.ask(here.uploads.all), await _STORAGE.ask(here.ownership.visible)
+    stored = await _STORAGE.ask(here.uploads.all)
+    visible = await _STORAGE.ask(here.ownership.visible)
     found, following = paginate([upload for upload in stored if visible is None or upload.id in visible], limit, cursor)
     return Page[schemas.Upload](items=[_serialize_upload(upload) for upload in found], next_cursor=following)
 

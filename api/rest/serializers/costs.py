@@ -17,7 +17,8 @@ DIGITS = 4  # of seconds
 
 def serialize_totals(totals: LedgerTotals, currency: str | None) -> schemas.Totals:
     buckets = {name: round(seconds, DIGITS) for name, seconds in _fill_missing_buckets(totals.seconds).items()}
-    cost, waste = totals.cost() if currency else None, totals.largest_waste
+    cost = totals.cost() if currency else None
+    waste = totals.largest_waste
     return schemas.Totals(
         held_seconds=round(sum(buckets.values()), DIGITS),
         buckets=buckets,

@@ -17,7 +17,9 @@ _USAGE = TypeAdapter(Usage)
 
 
 def serialize_node(view: NodeView, usage: Usage | None, history: Sequence[NodeEventRecord] | None = None) -> schemas.Node:
-    record, node, advice = view.record, view.record.seen, view.advice
+    record = view.record
+    node = view.record.seen
+    advice = view.advice
     return schemas.Node(
         id=node.id,
         name=node.name,

@@ -44,7 +44,8 @@ def login(
 
     They go into login.json in the state folder, which only you can read. KEEPSTEP_SERVER and KEEPSTEP_TOKEN still override them.
     """
-    if not (address := (server or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/")):
+    address = (server or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/")
+    if not address:
         raise BadInput("URL: is missing; run `keepstep login https://your-server`")
     if server and "://" not in address:
         raise BadInput(f"URL: must start with https:// or http://; try `keepstep login https://{address}`")
@@ -75,7 +76,8 @@ def _describe_user(found: User) -> str:
 
 
 def _show_warning(changed: ChangedUser) -> None:
-    if warning := changed.get("warning"):  # older servers send none
+    warning = changed.get("warning")
+    if warning:  # older servers send none
         show.print_remark(f"warning: {warning}")
 
 

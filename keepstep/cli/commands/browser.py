@@ -15,7 +15,8 @@ from platformdirs import user_cache_path
 from keepstep.cli.commands.options import AsJson, StateDir, connect
 from keepstep.cli.output import show
 
-DESKTOP = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")  # without any of them, Python would start a text browser
+# Without any of them, Python would start a text browser.
+DESKTOP = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")
 
 
 def open_pages(

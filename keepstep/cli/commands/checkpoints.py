@@ -139,10 +139,13 @@ def _export(
 
     if len(words) > 2 or not output or output == "-":
         raise BadInput("write `keepstep checkpoints export JOB [STEP] -o PATH`, where PATH is a file or a folder")
-    source, target, choice = words[0], Path(output), ExportOptions(*options)
+    source = words[0]
+    target = Path(output)
+    choice = ExportOptions(*options)
     if output.endswith("/"):
         target.mkdir(parents=True, exist_ok=True)
-    is_job = len(words) > 1 or re.fullmatch(JOB, source)  # a job can plant a folder with its id, as in /tmp
+    # A job can plant a folder with its id, as in /tmp.
+    is_job = len(words) > 1 or re.fullmatch(JOB, source)
     if not is_job and (source.endswith(".tar") or os.path.isfile(os.path.join(source, MANIFEST))):
         done = export_file(Path(source), target, choice)
     else:

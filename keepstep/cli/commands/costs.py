@@ -71,7 +71,8 @@ def usage(
         write_csv(report["items"])
     elif not report["items"]:
         show.print_line("No job held any nodes in this time.")
-        if facts := [*_idle_facts(report)]:
+        facts = [*_idle_facts(report)]
+        if facts:
             show.print_facts(facts)
     else:
         show.print_facts(
@@ -134,7 +135,8 @@ def _csv_row(group: Mapping[str, Any]) -> list[Any]:
 
 
 def _summary(totals: Totals) -> Iterator[tuple[str, str]]:
-    unit, waste = _choose_unit(totals), totals["largest_waste"]
+    unit = _choose_unit(totals)
+    waste = totals["largest_waste"]
     amounts = _amounts(totals, unit)
     whole = sum(amounts.values())
     hours = " and ".join(
@@ -157,10 +159,12 @@ def _summary(totals: Totals) -> Iterator[tuple[str, str]]:
 
 
 def _job_facts(found: Ledger) -> Iterator[tuple[str, str]]:
-    verdict, waste = found["verdict"], found["largest_waste"]
+    verdict = found["verdict"]
+    waste = found["largest_waste"]
     advised = waste is not None and waste["next_step"] == verdict["next_step"]
     yield "speed of steps", verdict["message"] if advised else f"{verdict['message']} {verdict['next_step']}".rstrip()
-    if steps := found["steps"]:
+    steps = found["steps"]
+    if steps:
         unit = _choose_unit(found)
         yield "steps", f"{steps:,}, at {format_amount(1000 * sum(_amounts(found, unit).values()) / steps)} {unit} per 1,000"
     yield _waits(found)
@@ -176,7 +180,8 @@ def _print_buckets(totals: Totals, unit: str) -> None:
     basis = _basis(totals)
     rows = []
     for name in sorted(amounts, key=lambda name: -basis.share([name])):
-        seconds = totals["buckets"][name] or None  # spare nodes cost money, but take none of the job's time
+        # Spare nodes cost money, but take none of the job's time.
+        seconds = totals["buckets"][name] or None
         if seconds or basis.share([name]):
             rows.append(
                 (BUCKETS.get(name, name), format_duration(seconds), format_amount(amounts[name]), _format_percent(basis.share([name])))
@@ -191,7 +196,8 @@ def _columns(unit: str) -> list[str]:
 
 
 def _cells(totals: Totals, unit: str) -> tuple[str | None, ...]:
-    amounts, goodput = _amounts(totals, unit), _format_percent(totals["goodput"])
+    amounts = _amounts(totals, unit)
+    goodput = _format_percent(totals["goodput"])
     if not amounts:
         return "no price", None, goodput
     return (

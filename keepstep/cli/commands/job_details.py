@@ -20,7 +20,8 @@ FactRows = Iterator[tuple[str, Any]]
 
 def list_job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str, Any]]:
     """Return names and values, the most urgent first and without empty ones."""
-    spec, origin = job["spec"], job["origin"]
+    spec = job["spec"]
+    origin = job["origin"]
     may_become = not job["preemptible"] and spec.get("preemptible") == "auto" and job["ended_at"] is None
     facts = [
         ("job", f"{job['name']} ({job['id']})"),
@@ -57,14 +58,16 @@ def format_settings(values: dict[str, Any]) -> str:
 
 
 def _describe_progress(job: Job, ranks: Sequence[Rank]) -> FactRows:
-    step, goal = job["step"], job["spec"]["success"]["steps"]
+    step = job["step"]
+    goal = job["spec"]["success"]["steps"]
     if step is not None:
         share = f" of {goal:,} ({100 * step // goal} %)" if goal and step < goal else ""
         earlier = f"; it had reached {best:,}" if job["restarts"] and (best := job["best_step"] or 0) > step + 1 else ""
         yield "step", f"{step:,}{share}{earlier}"
     # The speed is an average, so only the time of the last step shows that a job has stalled.
     last = max(filter(None, (rank["step_at"] for rank in ranks)), default=None) if job["state"] == "RUNNING" else None
-    if step is not None and all((rank["step"] or 0) < step for rank in ranks):  # a large job reports its ranks less often than its step
+    # A large job reports its ranks less often than its step.
+    if step is not None and all((rank["step"] or 0) < step for rank in ranks):
         last = None
     yield "speed", ", ".join(filter(None, (format_speed(job["steps_per_second"]), last and f"last step {show.format_age(last)} ago")))
     yield "metrics", job["metrics"]
@@ -101,9 +104,11 @@ def _describe_recovery(job: Job) -> FactRows:
     yield "protection", show.format_protection(job)
     if job["checkpoint_step"] is not None:
         yield "checkpoint", f"step {job['checkpoint_step']:,}"
-    if saving := job["checkpoint_progress"]:
+    saving = job["checkpoint_progress"]
+    if saving:
         yield "saving", f"step {saving['step']:,}, {100 * saving['bytes'] // max(1, saving['total_bytes'])} % written"
-    losses = {"if a rank fails": job.get("rank_loss"), "if a node fails": job.get("node_loss")}  # an older server has neither
+    # An older server has neither.
+    losses = {"if a rank fails": job.get("rank_loss"), "if a node fails": job.get("node_loss")}
     if job.get("protection") != "none":  # else that line has the loss
         for name, loss in losses.items():
             yield name, loss and describe_lost_work(loss["steps"], loss["seconds"], loss["source"], loss.get("shares_machine", False))

@@ -95,7 +95,8 @@ def apply_array_and_after(read: LoadedJobSpec, array: str | None, after: list[st
     """Return the job with what --array and --after say."""
     spec = dict(read.spec)
     if array is not None:
-        if not (found := re.fullmatch(r"(\d{1,15})-(\d{1,15})(?:%(\d{1,9}))?", array)):
+        found = re.fullmatch(r"(\d{1,15})-(\d{1,15})(?:%(\d{1,9}))?", array)
+        if not found:
             raise BadInput(f"--array: {array!r} must be FIRST-LAST or FIRST-LAST%AT_ONCE, such as 0-99%8")
         if spec.get("sweep") is not None:
             raise BadInput("--array: the job has a `sweep` already; add a parameter with {range: [first, last]} to it instead")
@@ -142,7 +143,8 @@ def retry(
         changes = given.parse_changes(settings)
     if working_dir is not None and "working_dir" in changes:
         raise BadInput("working_dir: is given with both --working-dir and --set; use one of them")
-    folder, found = working_dir or changes.pop("working_dir", None), None
+    folder = working_dir or changes.pop("working_dir", None)
+    found = None
     if folder is not None:
         from keepstep.client.submission import job_file
 
@@ -183,13 +185,16 @@ def _show_choices(answer: Job | Plan, as_json: bool, guessed: dict[str, str] | N
 
 def _advise(read: LoadedJobSpec) -> None:
     """Point out settings that are valid but usually mistakes."""
-    spec, given = read.spec, read.spec["command"]
+    spec = read.spec
+    given = read.spec["command"]
     command = command_line.split_command(given) if isinstance(given, str) else given
-    if tuple(command[:-1]) == command_line.SHELL and not spec.get("sweep"):  # its variables need no shell
+    # Its variables need no shell.
+    if tuple(command[:-1]) == command_line.SHELL and not spec.get("sweep"):
         show.print_remark(
             "command: has shell syntax, so bash runs it, and each restart repeats the script's imports. A plain command is faster"
         )
-    if names := find_secrets(spec.get("env", {})):
+    names = find_secrets(spec.get("env", {}))
+    if names:
         show.print_remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
     if find_tool(command) and base_framework(spec.get("framework", "plain")) != "pytorch":
         show.print_remark(
@@ -310,14 +315,16 @@ def ls(
 
 def _format_step(job: Job) -> int | str | None:
     """For a set, return how many members have ended."""
-    if not (members := job.get("members")):  # an older server has no such field
+    members = job.get("members")
+    if not members:  # an older server has no such field
         return job["step"]
     active = sum(count for state, count in members["states"].items() if state not in FINAL)
     return f"{members['started'] - active}/{members['total']} jobs"
 
 
 def _format_eta(job: Job) -> str | None:
-    start, end = job["estimated_start_at"], job["estimated_end_at"]
+    start = job["estimated_start_at"]
+    end = job["estimated_end_at"]
     if end and job.get("cost_stop"):  # an older server has no such field
         return f"max_cost in {show.format_time_until(end)}"
     return f"starts in {show.format_time_until(start)}" if start else show.format_time_until(end) if end else None

@@ -39,7 +39,8 @@ def metrics(
     """
     if as_csv and (as_json or tensorboard):
         raise BadInput("--csv: cannot be combined with --json or --tensorboard; choose one")
-    client, names = connect(state_dir), name or ()
+    client = connect(state_dir)
+    names = name or ()
     job_id = client.get(job)["id"]
     known = [metric["name"] for metric in client.metrics(job_id, points=1)] if names else []
     if known and (unknown := sorted(set(names) - set(known))):
@@ -76,7 +77,8 @@ def _print_table(client: Client, job_id: str, found: Sequence[Metric]) -> None:
 
 def _draw_sparkline(values: Sequence[float | None]) -> str:
     finite = [value for value in values if value is not None] or [0.0]
-    low, span = min(finite), max(finite) - min(finite) or 1.0
+    low = min(finite)
+    span = max(finite) - min(finite) or 1.0
     return "".join("!" if value is None else BARS[round((value - low) / span * (len(BARS) - 1))] for value in values)
 
 

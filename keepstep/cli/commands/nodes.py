@@ -156,7 +156,8 @@ def drain(
 
 
 def _parse_seconds(text: str, option: str) -> float:
-    if (match := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?(s|m|min|h|)", text)) is None:
+    match = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?(s|m|min|h|)", text)
+    if match is None:
         raise BadInput(f"{option}: {text!r} is not a time from now; use seconds, or a number with s, m or h, such as 2m")
     return float(match[1]) * {"m": 60, "min": 60, "h": 3600}.get(match[2], 1)
 

@@ -77,7 +77,8 @@ def list_projects(as_json: AsJson = False, state_dir: StateDir = None) -> None:
         show.print_json_items(client.projects())
         return
     _print_projects(client.projects())
-    if latest := list(islice(client.preemptions(), PREEMPTIONS)):
+    latest = list(islice(client.preemptions(), PREEMPTIONS))
+    if latest:
         print()
         show.print_table(
             ["AT", "FOR", "PROJECT", "PREEMPTION"], [[show.format_time(p["at"]), p["job_id"], p["project"], p["message"]] for p in latest]
@@ -113,7 +114,8 @@ def _print_projects(projects: Sequence[Project]) -> None:
     ]
     columns = ["NAME", "QUOTA", "USED", "BORROWED", "LIMIT", "WEIGHT", "RUNNING", "WAITING", "MAX COST", "UNIX USER", "PATHS"]
     show.print_table(columns, rows, cut=["PATHS"])
-    if warning := projects[0]["warning"]:
+    warning = projects[0]["warning"]
+    if warning:
         show.print_remark(f"warning: {warning}")
 
 

@@ -50,11 +50,8 @@ def print_report(client: Client, found: Report, html: Path | None, as_json: bool
                 show.print_table([column.upper() if column.islower() else column for column in table["columns"]], table["rows"])
             print()
         _print_bars(found.get("bars", []))  # a server of release 0.2 sends none
-        spent = (
-            [("trials cost" if found["kind"] != "sweep" else "cost", f"{format_amount(cost)} {found['currency']}")]
-            if (cost := found["cost"])
-            else []
-        )
+        cost = found["cost"]
+        spent = [("trials cost" if found["kind"] != "sweep" else "cost", f"{format_amount(cost)} {found['currency']}")] if cost else []
         show.print_facts([(found["verdict"], found["message"]), *spent, *(("note", note) for note in found["notes"])])
     if html is not None:
         try:
@@ -74,7 +71,8 @@ def _print_bars(bars: list[Bar]) -> None:
 
 def follow_progress(client: Client, job: Job, until: Callable[[], bool] = lambda: False) -> Job:
     """Print the progress of a set until it ends, and return it. Waits for a server that is away."""
-    said, quiet_until = "", 0.0
+    said = ""
+    quiet_until = 0.0
     while job["state"] not in FINAL and not until():
         if job["message"] != said and time.monotonic() >= quiet_until:
             quiet_until = time.monotonic() + QUIET_S * (job["state"] != "PENDING")

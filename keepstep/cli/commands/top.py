@@ -22,8 +22,11 @@ if TYPE_CHECKING:
     from keepstep.schemas import Alarm, Job, JobState, Node
 
 REFRESH_S = 2.0
-ACTIVE: tuple[JobState, ...] = ("RECOVERING", "STARTING", "CANCELLING", "RUNNING", "PENDING")  # in the order of the screen
-OTHER_LINES, ALARM_LINES = 10, 5  # of the screen, besides the rows of the two tables
+# In the order of the screen.
+ACTIVE: tuple[JobState, ...] = ("RECOVERING", "STARTING", "CANCELLING", "RUNNING", "PENDING")
+# Of the screen, besides the rows of the two tables.
+OTHER_LINES = 10
+ALARM_LINES = 5
 
 
 def top(
@@ -39,7 +42,8 @@ def top(
     elif once or not sys.stdout.isatty():
         _draw(**state)
     else:
-        console, problem = show.open_console(), ""
+        console = show.open_console()
+        problem = ""
         with suppress(KeyboardInterrupt), console.screen():
             while True:
                 console.clear()
@@ -47,13 +51,15 @@ def top(
                 _draw(**state, height=shutil.get_terminal_size().lines)
                 time.sleep(REFRESH_S)
                 try:
-                    state, problem = _read(client), ""
+                    state = _read(client)
+                    problem = ""
                 except ServerDown:
                     problem = "The server does not answer, so this screen is out of date."
 
 
 def _read(client: Client) -> dict[str, Any]:
-    jobs = {job["id"]: job for state in ACTIVE for job in client.list(state)}  # a job may change its state between two calls
+    # A job may change its state between two calls.
+    jobs = {job["id"]: job for state in ACTIVE for job in client.list(state)}
     return {"nodes": client.nodes(), "jobs": list(jobs.values()), "alarms": client.cluster()["alarms"]}
 
 

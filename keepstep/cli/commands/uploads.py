@@ -56,7 +56,8 @@ def _send(client: Client, path: Path) -> Upload:
 
     columns = (progress.BarColumn(), progress.DownloadColumn(True), progress.TransferSpeedColumn(), progress.TimeRemainingColumn())
     bar = progress.Progress("{task.description}", *columns, console=Console(file=raw_stream(sys.stderr)), disable=not sys.stderr.isatty())
-    task, shown = bar.add_task(""), ""
+    task = bar.add_task("")
+    shown = ""
 
     def update(doing: str, done: int, total: int) -> None:
         nonlocal shown

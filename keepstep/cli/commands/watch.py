@@ -59,7 +59,8 @@ def logs(
     if as_json:
         show.print_json({"text": "".join(chunks)})
         return
-    empty, log = True, LogPrinter(raw)
+    empty = True
+    log = LogPrinter(raw)
     for chunk in _in_local_time(chunks) if timestamps else chunks:
         log.write(chunk)
         empty = empty and not chunk
@@ -246,7 +247,8 @@ def _lost_time(items: Sequence[Incident]) -> str | None:
 
 
 def _lower_bound_prefix(items: Sequence[Incident], known: int) -> str:
-    return "at least " if known < len(items) or any(i.get("at_least") for i in items) else ""  # an older server has no such field
+    # An older server has no such field.
+    return "at least " if known < len(items) or any(i.get("at_least") for i in items) else ""
 
 
 def _name_source(incident: Incident) -> str | None:

@@ -89,7 +89,9 @@ class _LogScreen:
     """Prints log lines. A progress bar is redrawn in place."""
 
     def __init__(self, prefixed: bool, timed: bool, log: LogPrinter) -> None:
-        self._prefixed, self._timed, self.log = prefixed, timed, log
+        self._prefixed = prefixed
+        self._timed = timed
+        self.log = log
         self._bar_shown = False  # the next line overwrites it
         self._generation: int | None = None
         self._state = ""
@@ -103,7 +105,8 @@ class _LogScreen:
             show.print_remark(f"--- protection: {show.format_protection(job)}")
         if state != self._state:
             show.print_remark(state)
-        self._state, self._protection = state, protection
+        self._state = state
+        self._protection = protection
 
     def show(self, rank: int, generation: int, at: str | None, text: str) -> None:
         if self._generation not in (None, generation):

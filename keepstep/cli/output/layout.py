@@ -27,7 +27,8 @@ def wrap_text(text: str, width: int | None, indent: int = 0) -> list[str]:
         for blank, word in re.findall(rf"(\s*)({_WORD})", paragraph.rstrip()):
             if line and width is not None and cell_len(line + blank + word) > width:
                 lines.append(line)
-                line, blank = " " * indent, ""
+                line = " " * indent
+                blank = ""
             line += blank + word
         lines.append(line)
     return lines
@@ -68,7 +69,8 @@ class TableLayout:
 
     def _break(self, width: int, longest: int) -> None:
         """Spread the columns over lines. ``longest``: width of the longest word in the last column."""
-        self._groups, used = [[]], 0
+        self._groups = [[]]
+        used = 0
         for at, wanted in enumerate(self._widths):
             last = at == len(self._widths) - 1
             if wanted > width - used and self._groups[-1] and not (last and width - used >= max(MIN_PROSE, longest)):

@@ -36,7 +36,8 @@ COLORS |= {"healthy": "green", "warning": "yellow", "cordoned": "red", "draining
 def print_json(value: Any, file: TextIO | None = None) -> None:
     """Print a value as one line of JSON, by default to stdout."""
     text = json.dumps(value, ensure_ascii=False)
-    # json.dumps must escape unprintable characters itself: the escapes of `terminal.guard` are not valid JSON.
+    # json.dumps must escape unprintable characters itself: the escapes of `terminal.guard` are not
+    # valid JSON.
     print(text if text.isprintable() else json.dumps(value), file=file)
 
 
@@ -53,7 +54,8 @@ def print_csv(columns: Sequence[str], rows: Iterable[Iterable[Any]], file: TextI
 
 def _csv_text(text: str) -> str:
     text = escape_line(text)
-    return f"'{text}" if text.lstrip().startswith(("=", "+", "-", "@")) else text  # a spreadsheet would run it as a formula
+    # A spreadsheet would run it as a formula.
+    return f"'{text}" if text.lstrip().startswith(("=", "+", "-", "@")) else text
 
 
 def escape_line(text: str) -> str:
@@ -85,17 +87,20 @@ def print_listing(columns: Sequence[str], rows: Iterable[Sequence[Any]], optiona
     which the first is the most important."""
     texts = [[escape_controls(format_cell(value)) for value in row] for row in rows]
     kept = choose_columns(columns, texts, _width(sys.stdout), optional)
-    print_table(shown := [columns[at] for at in kept], [[row[at] for at in kept] for row in texts])
+    shown = [columns[at] for at in kept]
+    print_table(shown, [[row[at] for at in kept] for row in texts])
     return shown
 
 
 def print_facts(pairs: Iterable[tuple[str, Any]]) -> None:
     """Print names and values, one pair a line."""
     known = [(name, escape_controls(format_cell(value))) for name, value in pairs]
-    longest, width = max(len(name) for name, _ in known) + GAP, _width(sys.stdout)
+    longest = max(len(name) for name, _ in known) + GAP
+    width = _width(sys.stdout)
     for name, text in known:
         beside = width is None or longest_word_width([text]) <= width - longest
-        room, indent = width and width - (longest if beside else INDENT), longest if beside else INDENT
+        room = width and width - (longest if beside else INDENT)
+        indent = longest if beside else INDENT
         first, *rest = wrap_text(text, room) if beside else ["", *wrap_text(text, room)]
         _print([[(name.ljust(longest), "bold"), (first, _style(text))], *([(" " * indent + line, "")] for line in rest)])
 
@@ -185,7 +190,8 @@ def print_upload_summary(summary: dict[str, Any]) -> None:
     print_remark(f"upload: {files} file{'' if files == 1 else 's'}, {format_bytes(summary['bytes'])}")
     for item in summary["left_out"][:MAX_LEFT_OUT]:
         print_remark(f"left out: {item['path']}, {'at least ' if item['at_least'] else ''}{format_bytes(item['bytes'])}: {item['rule']}")
-    if (more := summary["left_out_count"] - MAX_LEFT_OUT) > 0:
+    more = summary["left_out_count"] - MAX_LEFT_OUT
+    if more > 0:
         print_remark(f"left out: {more} more")
 
 
@@ -197,7 +203,8 @@ def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return one text per warning. Of those that recur, return only the newest, with its time."""
     texts = {}
     for warning in warnings:
-        reason, text = warning["reason"], format_event(warning)
+        reason = warning["reason"]
+        text = format_event(warning)
         if reason in RECURRING:
             texts[reason] = f"{text} ({format_time(warning['at'])}{', and earlier' * (reason in texts)})"
         else:
@@ -206,7 +213,8 @@ def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def format_message(job: Mapping[str, Any]) -> str:
-    return mark_source(job["message"], job.get("message_source", CONTROL))  # an older server sends none
+    # An older server sends none.
+    return mark_source(job["message"], job.get("message_source", CONTROL))
 
 
 def format_protection(job: Mapping[str, Any]) -> str:

@@ -17,9 +17,8 @@ RESET = "\x1b[0m"
 LONGEST_SEQUENCE = 4096  # characters; a longer one that is split between chunks is shown as text
 _COLOR = r"\[[0-9;:]*m"
 _SEQUENCE = r"\[[0-?]*[ -/]*[@-~]|[\]PX^_][^\x07\x1b\n]*(?:\x07|\x1b\\)|[ -/]*[0-OQ-WYZ\\`-~]"
-_CONTROL = re.compile(  # starts with a single character class, which makes the search three times faster
-    rf"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f](?!(?<=\x1b){_COLOR})(?:(?<=\x1b)(?:{_SEQUENCE}))?"
-)
+# Starts with a single character class, which makes the search three times faster.
+_CONTROL = re.compile(rf"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f](?!(?<=\x1b){_COLOR})(?:(?<=\x1b)(?:{_SEQUENCE}))?")
 _CUT = re.compile(r"\x1b(?:\[[0-?]*[ -/]*|[\]PX^_][^\x07\x1b\n]*\x1b?|[ -/]*)\Z")
 
 

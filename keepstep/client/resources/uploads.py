@@ -31,6 +31,7 @@ class UploadClient(BaseClient):
 
     def delete_upload(self, upload: str) -> None:
         """Delete an upload by its ``id`` or its ``input``. It cannot be undone."""
-        if not (name := upload.removeprefix("upload://")).strip("."):
+        name = upload.removeprefix("upload://")
+        if not name.strip("."):
             raise BadInput(f"{upload!r} is not the id of an upload; `keepstep upload --list` shows them")
         self._server.delete(f"/uploads/{quote(name, safe='')}")

@@ -115,5 +115,6 @@ def _add_file(archive: zipfile.ZipFile, found: IncludedFile) -> None:
 
 def _add_folder(archive: zipfile.ZipFile, name: str) -> None:
     info = zipfile.ZipInfo(name, EPOCH)
-    info.external_attr = (stat.S_IFDIR | 0o755) << 16 | 0x10  # the second is what DOS calls a folder
+    # The second is what DOS calls a folder.
+    info.external_attr = (stat.S_IFDIR | 0o755) << 16 | 0x10
     archive.writestr(info, b"")

@@ -42,7 +42,8 @@ def refuse_home_folder(folder: Path, remedy: str) -> None:
 
 def refuse_written_secrets(written: Mapping[str, Any]) -> None:
     """Raise BadInput if a job file has the values of secrets. The file is part of its folder, which all viewers of the job can download."""
-    if field := find_written_secret(written):
+    field = find_written_secret(written)
+    if field:
         raise BadInput(
             f"working_dir: is required here, because the default could upload this job file with a secret value in `{field}`. "
             "Write null there to read the value from your environment, "

@@ -22,13 +22,19 @@ from keepstep.client.errors import BadInput
 from keepstep.common.validation.limits import MAX_NAME
 
 IGNORE_FILES = (".keepstepignore", ".gitignore")
-LINK_TARGETS = "KEEPSTEP_LINK_TARGETS"  # a variable, because whoever made the link can also edit the files beside it
+# A variable, because whoever made the link can also edit the files beside it.
+LINK_TARGETS = "KEEPSTEP_LINK_TARGETS"
 ALWAYS_LEFT_OUT = ".git"
-NOT_MADE = (ALWAYS_LEFT_OUT, "__pycache__")  # of folders that would be empty; Python makes the second by itself
+# Of folders that would be empty; Python makes the second by itself.
+NOT_MADE = (ALWAYS_LEFT_OUT, "__pycache__")
 OURS = "keepstep/"  # an empty folder of that name would hide KeepStep's own package
-FOLDERS_BELOW, ENTRIES_BELOW = 100, 20_000  # an ignored folder with more subfolders or entries is made without its subfolders
+# An ignored folder with more subfolders or entries is made without its subfolders.
+FOLDERS_BELOW = 100
+ENTRIES_BELOW = 20_000
 MANY = 5  # more files of one kind in one folder are listed as one entry
-NAMED, NAMED_BYTES = 100, 8192  # how many ignored paths a job remembers
+# How many ignored paths a job remembers.
+NAMED = 100
+NAMED_BYTES = 8192
 WEIGH_S = 1.0  # for the sizes of folders that are left out, which may hold millions of files
 
 
@@ -86,7 +92,8 @@ class _IgnoreFile:
     """``name`` as in the zip; its rules hold for what lies below ``prefix``."""
 
     def __init__(self, name: str, prefix: str, text: str) -> None:
-        self._name, self._prefix = name, prefix
+        self._name = name
+        self._prefix = prefix
         self._lines = [(number, line) for number, line in enumerate(text.splitlines(), 1) if line]
         self._spec = pathspec.GitIgnoreSpec.from_lines([line for _, line in self._lines])
 
@@ -145,7 +152,8 @@ def _group_by_kind(left_out: list[ExcludedPath]) -> Iterator[ExcludedPath]:
 def _folders_below(path: str, name: str) -> list[str]:
     """Those in a folder that is left out; none where they are so many that no script expects them, as in an environment of Python."""
     found: list[str] = []
-    pending, seen = [(path, name)], 0
+    pending = [(path, name)]
+    seen = 0
     while pending:
         folder, prefix = pending.pop()
         try:
@@ -212,7 +220,8 @@ def _find_ignore_rule(rules: tuple[_IgnoreFile, ...], name: str, last: str) -> s
 
 def _measure_size(entry: os.DirEntry[str], deadline: float) -> tuple[int, bool]:
     """(bytes, whether there may be more). What cannot be read counts nothing, since it is left out anyway."""
-    total, pending = 0, [entry]
+    total = 0
+    pending = [entry]
     while pending:
         item = pending.pop()
         if item is not entry and time.monotonic() > deadline:

@@ -29,7 +29,8 @@ def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]
         framework = guess_framework(command, folder) if folder else "plain"
     except (ValueError, LookupError, TypeError, OSError):  # the server explains a bad spec
         return {}
-    return {"framework": framework} | ({"strategy": "auto"} if framework == "pytorch" else {})  # one rank runs as it does alone
+    # One rank runs as it does alone.
+    return {"framework": framework} | ({"strategy": "auto"} if framework == "pytorch" else {})
 
 
 def guess_framework(command: Sequence[str], folder: Path) -> str:

@@ -32,7 +32,8 @@ from keepstep.common.validation.json_limits import has_more_entries
 
 LARGEST = 1024 * 1024  # characters of a job file; the server accepts as many bytes
 MAX_DUPLICATES = 200  # to report; aliases can repeat one very often
-AS_WRITTEN = ("command", "env")  # their numbers become text, so that 0.10 and 007 stay what they are
+# Their numbers become text, so that 0.10 and 007 stay what they are.
+AS_WRITTEN = ("command", "env")
 
 
 class _PairsLoader(RestrictedYamlLoader):
@@ -57,8 +58,10 @@ class LoadedJobSpec:
 
     spec: dict[str, Any]
     upload: FolderSurvey | None
-    skips_folder: bool = False  # the file names no code, and the default of ``working_dir`` uploads none
-    guessed: dict[str, str] | None = None  # the fields of ``spec`` that come from the script's imports
+    # The file names no code, and the default of ``working_dir`` uploads none.
+    skips_folder: bool = False
+    # The fields of ``spec`` that come from the script's imports.
+    guessed: dict[str, str] | None = None
 
 
 def read_job_file(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | None = None) -> LoadedJobSpec:
@@ -68,13 +71,16 @@ def read_job_file(source: Mapping[str, Any] | Path | str, changes: Mapping[str, 
     environment of this process. ``changes``: see ``apply_changes``. Raises BadInput with one line for each bad field.
     """
     if isinstance(source, Mapping):
-        spec, base = dict(source), Path()
+        spec = dict(source)
+        base = Path()
     else:
         path = Path(source)
-        spec, base = _parse_file(path), Path() if str(path) == "-" else path.parent
+        spec = _parse_file(path)
+        base = Path() if str(path) == "-" else path.parent
     written = dict(spec)
     if changes:
-        spec, base = apply_changes(spec, changes), Path() if "working_dir" in changes else base
+        spec = apply_changes(spec, changes)
+        base = Path() if "working_dir" in changes else base
     is_file = not isinstance(source, Mapping) and Path(source).is_file()
     if is_file and "working_dir" not in spec and needs_folder(spec, base):
         refuse_written_secrets(written)
@@ -83,7 +89,8 @@ def read_job_file(source: Mapping[str, Any] | Path | str, changes: Mapping[str, 
     folder = spec.pop("working_dir", None)
     if folder is not None and spec.get("bundle") is not None:
         raise BadInput("working_dir: give either working_dir or bundle, not both")
-    if wrong := [*_fill_from_environment(spec, "env"), *_fill_from_environment(spec, "secrets"), *_local_settings(spec)]:
+    wrong = [*_fill_from_environment(spec, "env"), *_fill_from_environment(spec, "secrets"), *_local_settings(spec)]
+    if wrong:
         raise BadInput(*wrong)
     upload = None if folder is None else survey_working_dir(folder, base)
     guessed = guess_fields(spec, None if folder is None else base / Path(folder).expanduser())
@@ -111,7 +118,8 @@ def apply_changes(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[s
                 raise BadInput(f"{name}: cannot be set, because {section}.{field} is not a mapping")
             entries = {field: {**(siblings or {}), inner_field: value}}
         removed = {key for key, entry in entries.items() if entry is None and section in ENTRIES}
-        if unknown := removed - set(old or ()):
+        unknown = removed - set(old or ())
+        if unknown:
             raise BadInput(f"{_without_secrets(f'{section}.{unknown.pop()}')}: does not exist, so it cannot be removed")
         new[section] = {key: entry for key, entry in ((old or {}) | entries).items() if key not in removed}
     return new
@@ -142,7 +150,8 @@ def _local_settings(spec: dict[str, Any]) -> list[str]:
     if not os.path.isfile(file := os.path.expanduser(f"{home}/accelerate/default_config.yaml")):
         return []
     try:
-        words = shlex.split(command) if isinstance(command := spec["command"], str) else [*map(str, command)]
+        command = spec["command"]
+        words = shlex.split(command) if isinstance(command, str) else [*map(str, command)]
         launch = parse_launch(spec.get("framework") or "pytorch", words)
     except (ValueError, LookupError, TypeError):  # the server explains a bad spec
         return []
@@ -191,7 +200,8 @@ def _read_text(path: Path) -> str:
 
 def _load_spec(text: str) -> tuple[Any, list[str]]:
     """The spec, and the names in it that occur twice. JSON by its own rules: YAML would not join the halves of an escaped emoji."""
-    if not has_more_entries(text.encode(errors="replace"), MAX_WRITTEN):  # otherwise the YAML loader stops at that limit
+    # Otherwise the YAML loader stops at that limit.
+    if not has_more_entries(text.encode(errors="replace"), MAX_WRITTEN):
         with suppress(ValueError, RecursionError):
             return load_json(text), _list_duplicates(json.loads(text, object_pairs_hook=KeyValuePairs))
     return _with_text(yaml.load(text, RestrictedYamlLoader), yaml.load(text, _NumbersAsTextLoader)), _list_duplicates(

@@ -10,9 +10,11 @@ from typing import Any, ClassVar
 
 import yaml
 
-LEVELS, VALUES = 50, 100_000
+LEVELS = 50
+VALUES = 100_000
 TOO_MUCH = f"more than {LEVELS} levels or {VALUES} values, counting all that an alias (*) stands for; a job spec needs far fewer"
-MAX_WRITTEN = 11_000  # names and values in the text, which are slow to parse; the server accepts 5,000 pairs
+# Names and values in the text, which are slow to parse; the server accepts 5,000 pairs.
+MAX_WRITTEN = 11_000
 LONGEST_NUMBER = 300  # characters
 LONGEST_TAG = 100  # characters; %TAG copies its prefix into every node that uses it
 TAGS = {f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "seq", "map")}
@@ -31,7 +33,8 @@ class RestrictedYamlLoader(yaml.SafeLoader):
         super().__init__(stream)
         self._level = 0
         self._written = 0
-        self._extents: dict[yaml.Node | None, tuple[int, int]] = {}  # levels and values below each finished node
+        # Levels and values below each finished node.
+        self._extents: dict[yaml.Node | None, tuple[int, int]] = {}
 
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
         event = self.peek_event()  # type: ignore[no-untyped-call]
@@ -47,7 +50,8 @@ class RestrictedYamlLoader(yaml.SafeLoader):
         if node is not None and not isinstance(event, yaml.AliasEvent):
             inner = [self._extents[child] for child in _children(node)]
             self._extents[node] = 1 + max((levels for levels, _ in inner), default=0), 1 + sum(values for _, values in inner)
-        levels, values = self._extents.get(node, (LEVELS, VALUES))  # a node that contains itself is not finished
+        # A node that contains itself is not finished.
+        levels, values = self._extents.get(node, (LEVELS, VALUES))
         if self._level + levels > LEVELS or values >= VALUES:
             raise RejectedYamlError(problem=TOO_MUCH, problem_mark=event.start_mark)
         return node

@@ -33,11 +33,14 @@ def choose_files(job: str, what: str | None, outputs: Sequence[str], listed: Cal
     name = (what or "").rstrip("/")
     tops = ["outputs"] if what is None else [f"outputs/{name}"] if name in outputs else [name, f"work/{name}"]
     for top in filter(None, tops):
-        if files := listed(top):
+        files = listed(top)
+        if files:
             chosen = {file["path"][len(top) + 1 :] or top.rpartition("/")[2]: file for file in files}
-            if odd := next((path for path in chosen if not is_plain_path(path)), None):
+            odd = next((path for path in chosen if not is_plain_path(path)), None)
+            if odd:
                 raise BadInput(f"the server lists the path {odd!r}, which would leave the folder. Nothing was downloaded")
-            if odd := next((path for path in chosen if not can_create(path)), None):
+            odd = next((path for path in chosen if not can_create(path)), None)
+            if odd:
                 raise BadInput(f"Windows does not allow the name {odd!r}, so nothing was downloaded. Choose other files, or use WSL")
             if what is None and (absent := set(outputs) - {path.partition("/")[0] for path in chosen}):
                 raise BadInput(f"the output {min(absent)} of job {job} is not stored yet. Wait for the job, or name another output")

@@ -21,7 +21,8 @@ def _walk_folder(
     folder: str, prefix: str, above: frozenset[tuple[int, int]], broken: Callable[[str], None]
 ) -> Iterator[tuple[str, os.stat_result]]:
     info = os.stat(folder)
-    if (identity := (info.st_dev, info.st_ino)) in above:  # a link leads back up
+    identity = (info.st_dev, info.st_ino)
+    if identity in above:  # a link leads back up
         return
     with os.scandir(folder) as listed:
         entries = sorted(listed, key=lambda entry: entry.name)

@@ -13,7 +13,8 @@ from keepstep.client.errors import BadInput
 from keepstep.compat import HAS_DIR_FD
 
 _FOLDER = getattr(os, "O_PATH", os.O_RDONLY) | getattr(os, "O_DIRECTORY", 0)  # macOS lacks O_PATH
-# With a colon, a name could choose another drive. Windows drops a dot or a space at the end, and opens a device for a name like NUL.
+# With a colon, a name could choose another drive. Windows drops a dot or a space at the end, and
+# opens a device for a name like NUL.
 _NOT_ON_WINDOWS = re.compile(r'[<>:"|?*\x00-\x1f]|[. ](/|$)|(^|/)(CON|PRN|AUX|NUL|COM\d|LPT\d)(\.|/|$)', re.IGNORECASE)
 
 

@@ -35,21 +35,27 @@ def send_upload(server: Callable[[], HttpTransport], path: Path, progress: Progr
     path = path.absolute()
     folder = path.parent if path.is_file() else path
     manifest = _build_manifest(path, folder, progress)
-    if len(data := manifest.encode()) > MAX_MANIFEST:
+    data = manifest.encode()
+    if len(data) > MAX_MANIFEST:
         raise BadInput(f"{path}: the list of its {len(manifest.files)} files exceeds {MAX_MANIFEST >> 20} MiB; pack them into archives")
-    route, total = f"/uploads/{make_upload_id(path.resolve().name, data)}", manifest.size
+    route = f"/uploads/{make_upload_id(path.resolve().name, data)}"
+    total = manifest.size
     spans = dict(zip(manifest.parts, split_into_parts(manifest.files, manifest.part_bytes), strict=True))
-    done, moved_at = 0, None
+    done = 0
+    moved_at = None
     while True:
         try:
-            answer = (connection := server()).put(route, data)
+            connection = server()
+            answer = connection.put(route, data)
             moved_at = moved_at or time.monotonic()
             progress("sending", done := total - sum(length for part in answer["missing"] for *_, length in spans[part]), total)
             if not answer["missing"]:
                 return cast("Upload", answer["upload"])
-            with ThreadPoolExecutor(SENDERS) as pool:  # after an error, ``map`` cancels the parts that have not begun
+            # After an error, ``map`` cancels the parts that have not begun.
+            with ThreadPoolExecutor(SENDERS) as pool:
                 for size in pool.map(partial(_send_part, connection, route, folder, spans), answer["missing"]):
-                    done, moved_at = done + size, time.monotonic()
+                    done = done + size
+                    moved_at = time.monotonic()
                     progress("sending", done, total)
         except ServerDown as error:
             if moved_at is None:
@@ -64,7 +70,8 @@ def _build_manifest(path: Path, folder: Path, progress: ProgressCallback) -> Upl
     files = {name: info.st_size for name, info in walk_files(path, _refuse_link)} if path.exists() else {}
     if not files:
         raise BadInput(f"{path} {'has no files' if path.exists() else 'does not exist'}; name a folder or a file with your data")
-    parts, total = [], sum(files.values())
+    parts = []
+    total = sum(files.values())
     for spans in split_into_parts(files, PART_BYTES):
         parts.append(part_checksum(_read(folder, spans)))
         progress("reading", min(total, len(parts) * PART_BYTES), total)
@@ -76,8 +83,10 @@ def _refuse_link(link: str) -> None:
 
 
 def _send_part(server: HttpTransport, route: str, folder: Path, spans: dict[str, list[FileSpan]], part: str) -> int:
-    if part_checksum(data := _read(folder, spans[part])) != part:
-        first, last = spans[part][0][0], spans[part][-1][0]
+    data = _read(folder, spans[part])
+    if part_checksum(data) != part:
+        first = spans[part][0][0]
+        last = spans[part][-1][0]
         raise _changed_file_error(first if first == last else f"a file between {first} and {last}")
     server.put(f"{route}/parts/{part}", data)
     return len(data)

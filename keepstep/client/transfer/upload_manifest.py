@@ -18,7 +18,9 @@ from keepstep.common.validation.file_paths import find_file_above
 SCHEME = "upload://"
 UPLOAD_ID = r"[A-Za-z0-9][A-Za-z0-9_-]{0,39}-[0-9a-f]{16}"
 CHECKSUM = r"[0-9a-f]{32}"
-MANIFEST, PARTS = "manifest.json", "parts"  # in the folder of an upload
+# In the folder of an upload.
+MANIFEST = "manifest.json"
+PARTS = "parts"
 PART_BYTES = 8 << 20
 MAX_MANIFEST = 128 << 20  # bytes; enough for a million files or 20 TiB
 MAX_PATH = 4096  # characters; Linux allows as many bytes
@@ -120,7 +122,8 @@ def check_paths(files: Mapping[str, object]) -> None:
             raise ValueError(f"the path of the file {path[:60]!r}... has more than {MAX_PATH} characters; shorten it")
         if any(name in ("", ".", "..") or "\0" in name for name in path.split("/")):
             raise ValueError(f"{path!r} cannot be the name of a file in a folder")
-        if (folder := find_file_above(path, files)) is not None:
+        folder = find_file_above(path, files)
+        if folder is not None:
             raise ValueError(f"{folder!r} is both a file and a folder")
 
 
@@ -133,16 +136,19 @@ def split_into_parts(files: dict[str, int], part_bytes: int) -> Iterator[list[Fi
         while offset < size:
             length = min(room, size - offset)
             spans.append((path, offset, length))
-            offset, room = offset + length, room - length
+            offset = offset + length
+            room = room - length
             if not room:
                 yield spans
-                spans, room = [], part_bytes
+                spans = []
+                room = part_bytes
     if spans:
         yield spans
 
 
 def part_checksum(part: bytes) -> str:
-    return hashlib.sha256(part).hexdigest()[:32]  # users share equal parts, so none must be able to forge one
+    # Users share equal parts, so none must be able to forge one.
+    return hashlib.sha256(part).hexdigest()[:32]
 
 
 def make_upload_id(name: str, manifest: bytes) -> str:

@@ -24,7 +24,8 @@ BUCKETS = {
     "spare": "spare nodes",
     "idle_gpus": "holding idle GPUs",
 }
-TIMED = tuple(name for name in BUCKETS if name not in ("spare", "idle_gpus"))  # the others have a cost, but no seconds
+# The others have a cost, but no seconds.
+TIMED = tuple(name for name in BUCKETS if name not in ("spare", "idle_gpus"))
 FAILURES = ("recovery", "repeated_steps")
 OVERHEAD = tuple(name for name in BUCKETS if name not in ("productive", "unmeasured", *FAILURES))
 BucketAmounts = Mapping[Any, float]  # by bucket

@@ -49,7 +49,8 @@ class RankAgreement:
     generation; at most 64 bytes."""
 
     def __init__(self, store: KeyValueStore | None, rank: int, world_size: int, secret: str = "") -> None:
-        self._store: KeyValueStore | None = store if store is not None and world_size > 1 else LocalStore()  # None after it failed
+        # None after it failed.
+        self._store: KeyValueStore | None = store if store is not None and world_size > 1 else LocalStore()
         self._secret = secret.encode()
         self._decides = rank == 0 or store is None
         self._alone = world_size == 1 or store is None
@@ -86,7 +87,8 @@ class RankAgreement:
         self._call(lambda store: store.set(key, self._signed(key, number)))
 
     def _read(self, key: str) -> int | None:
-        found = self._call(lambda store: store.compare_set(key, MISSING, MISSING)) or b""  # unlike `get`, it never blocks
+        # Unlike `get`, it never blocks.
+        found = self._call(lambda store: store.compare_set(key, MISSING, MISSING)) or b""
         number = found.partition(b" ")[0]
         if not (number.isdigit() and len(number) < 20):
             return None

@@ -12,10 +12,14 @@ from keepstep.system.tcp_sockets import is_listening, iter_own_sockets
 
 # Classic BPF, as in the kernel's Documentation/networking/filter.rst.
 _SO_ATTACH_FILTER = 26
-_LOAD_WORD, _SHIFT_RIGHT, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x74, 0x15, 0x06
+_LOAD_WORD = 0x20
+_SHIFT_RIGHT = 0x74
+_JUMP_IF_EQUAL = 0x15
+_RETURN = 0x06
 _IP_HEADER = 0xFFF00000  # SKF_NET_OFF
 _DESTINATION_OFFSET = {4: 16, 6: 24}  # by IP version
-_ACCEPT, _DROP = 0xFFFFFFFF, 0
+_ACCEPT = 0xFFFFFFFF
+_DROP = 0
 
 
 def listen_only_at(address: str) -> None:

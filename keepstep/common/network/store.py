@@ -19,7 +19,8 @@ from keepstep.protocol.rank_config import RankConfig
 KEPT = 64  # values; together they fit into a socket's buffer, so sending never waits
 MAX_BYTES = 1 << 16
 ANSWER_S = 1.0  # the longest that a step waits for rank 0
-PAUSE_S = 30.0  # without questions after a timeout, so that a blocked port does not slow down every step
+# Without questions after a timeout, so that a blocked port does not slow down every step.
+PAUSE_S = 30.0
 
 
 def open_store(environment: RankConfig) -> KeyValueStore | None:
@@ -45,7 +46,8 @@ class ServedStore:
         return _find(self._lines, key) or expected.encode()
 
     def _serve(self) -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # signals must wake the main thread
+        # Signals must wake the main thread.
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         while self.listener.fileno() >= 0:
             try:
                 with self.listener.accept()[0] as connection:
@@ -69,7 +71,8 @@ class RemoteStore:
         return _find(self._fetch(), key) or expected.encode()
 
     def _fetch(self) -> list[bytes]:
-        if (begun := time.monotonic()) < self._ask_at:
+        begun = time.monotonic()
+        if begun < self._ask_at:
             return []
         with contextlib.suppress(OSError), socket.create_connection(self._address, ANSWER_S) as line, line.makefile("rb") as answer:
             return answer.read(MAX_BYTES).splitlines()

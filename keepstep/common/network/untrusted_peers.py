@@ -61,7 +61,8 @@ def _is_trusted(shm: Path, address: IpAddress, is_local: bool) -> bool:
     if f" {address} " in hosts:
         return True
     for network in networks.split():
-        with contextlib.suppress(ValueError):  # a mistyped network trusts no one, and the event about the refusal names the variable
+        # A mistyped network trusts no one, and the event about the refusal names the variable.
+        with contextlib.suppress(ValueError):
             trusted = ip_network(network, strict=False)
             if address in trusted and not (is_local and trusted.num_addresses > 1):
                 return True
@@ -80,7 +81,8 @@ def cut_untrusted_peers(port: str) -> Iterator[None]:
     """Let a library open ports and meet the other ranks there, then cut all connections that strangers have made to these ports.
 
     If one has taken the place of a rank, the first collective fails, and the job restarts. Does nothing outside of a job."""
-    if not (shm := os.environ.get("KEEPSTEP_SHM")):
+    shm = os.environ.get("KEEPSTEP_SHM")
+    if not shm:
         yield
         return
     before = {one.getsockname()[1] for one in iter_own_sockets() if is_listening(one)}

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
 
-MAX_INSERTED = 128 << 10  # characters in all values; a few that repeat each other could fill any memory
+# Characters in all values; a few that repeat each other could fill any memory.
+MAX_INSERTED = 128 << 10
 _NAME = r"[A-Za-z_][A-Za-z0-9_]*"
 _WORD = rf"(?:\$\{{{_NAME}\}}|[^{{}}])*"
 _REFERENCE = re.compile(rf"\$(?:\$|(?P<bare>{_NAME})|\{{(?P<braced>{_NAME})(?:(?P<operator>:[-+])(?P<word>{_WORD}))?\}})")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-ENTRIES = ("env", "secrets", "labels", "inputs", "outputs")  # mappings with the user's own names; a change to null removes an entry
+# Mappings with the user's own names; a change to null removes an entry.
+ENTRIES = ("env", "secrets", "labels", "inputs", "outputs")
 GOAL_REQUIRED = "is required if you change the metric; set it to minimize or maximize"
 
 

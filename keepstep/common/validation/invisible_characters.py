@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import unicodedata
 
-HIDDEN = frozenset({"Cc", "Cf", "Zl", "Zp"})  # controls; direction marks and zero-width characters; line and paragraph separators
+# controls; direction marks and zero-width characters; line and paragraph separators.
+HIDDEN = frozenset({"Cc", "Cf", "Zl", "Zp"})
 
 
 def is_hidden(character: str) -> bool:

@@ -8,7 +8,8 @@ from itertools import islice
 from keepstep.compat import POSSESSIVE
 
 _STRING = rf'"[^"\\]*{POSSESSIVE}(?:\\.[^"\\]*{POSSESSIVE})*{POSSESSIVE}(?:"|\\?\Z)'
-# Matches up to the next comma or opening bracket outside strings, without backtracking, so in linear time.
+# Matches up to the next comma or opening bracket outside strings, without backtracking, so in
+# linear time.
 _ENTRY = re.compile(rf'(?:[^",\[{{]+{POSSESSIVE}|{_STRING})*{POSSESSIVE}(?:[,\[{{]|\Z)'.encode(), re.DOTALL)
 
 

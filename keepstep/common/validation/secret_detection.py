@@ -17,7 +17,8 @@ _IN_QUERY = f"{_NAMES}|PASS|PWD|SIG|SIGNATURE|CREDENTIAL"
 SECRET_NAME = re.compile(f"({_NAMES})$", re.IGNORECASE)
 SECRET_IN_QUERY = re.compile(f"({_IN_QUERY})$", re.IGNORECASE)
 LONGEST_PASSWORD = 1000
-_AT_END = re.compile(rf"://[^/:]*:(?!\d*/)\S{{1,{LONGEST_PASSWORD}}}{POSSESSIVE}\Z")  # in host:port/path@x, no password precedes the @
+# In host:port/path@x, no password precedes the @.
+_AT_END = re.compile(rf"://[^/:]*:(?!\d*/)\S{{1,{LONGEST_PASSWORD}}}{POSSESSIVE}\Z")
 _PARAMETER = re.compile(f"(^|&)[^=&]*({_IN_QUERY})=[^&]", re.IGNORECASE)
 
 

@@ -108,7 +108,8 @@ class StreamMasker:
         return STARS if len(self._held) >= MIN_BYTES else self._held
 
     def end(self) -> bytes:
-        rest, self._held = self.rest, b""
+        rest = self.rest
+        self._held = b""
         return rest
 
 
@@ -126,7 +127,8 @@ class EchoStreamMasker(StreamMasker):
         return self._new(super().end(), b"")
 
     def _new(self, text: bytes, early: bytes) -> bytes:
-        known, self._shown = len(commonprefix([self._shown, text])), early  # noqa: RUF071 (these are not paths)
+        # (these are not paths).
+        known, self._shown = len(commonprefix([self._shown, text])), early  # noqa: RUF071
         return text[known:]
 
 

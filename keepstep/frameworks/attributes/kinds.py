@@ -23,7 +23,8 @@ from keepstep.state.tree import SCALARS, is_array
 CONTAINERS = (list, tuple, dict, set, frozenset, deque)
 TRAINERS = frozenset({"lightning", "pytorch_lightning", "lightning_fabric", "transformers", "accelerate"})
 KERAS = frozenset({"keras", "tf_keras"})
-# Objects of these packages are connections, displays or settings. The script or its hooks create them again.
+# Objects of these packages are connections, displays or settings. The script or its hooks create
+# them again.
 _TOOLS = TRAINERS | {
     "keepstep",
     "logging",
@@ -62,7 +63,8 @@ _TOOL_MODULES = ("torch.utils.", "torch.accelerator", "torch.profiler", "torch.d
 _CSV_TYPES = (type(csv.reader([])), type(csv.writer(io.StringIO())), type(csv.reader([]).dialect))
 FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, type)
 _TOOL_TYPES = (*FUNCTIONS, types.MethodType, types.ModuleType, io.IOBase, np.ufunc, partial, weakref.ref)
-_ASSIGNED = re.compile(r"self\.(?<=\bself\.)(\w+)(?:: [^=\n]+)? = ")  # a search that begins with a literal is much faster
+# A search that begins with a literal is much faster.
+_ASSIGNED = re.compile(r"self\.(?<=\bself\.)(\w+)(?:: [^=\n]+)? = ")
 
 
 def package_of(kind: type) -> str:
@@ -98,9 +100,11 @@ def is_tool_type(kind: type) -> bool:
 
 def _is_device_object(kind: type) -> bool:
     """Whether it is a stream, an event, a graph or the like of the accelerator. Its gradient scaler is state."""
-    if (torch := sys.modules.get("torch")) is None or kind in (torch.Stream, torch.Event):
+    torch = sys.modules.get("torch")
+    if torch is None or kind in (torch.Stream, torch.Event):
         return torch is not None
-    accelerator, module = accelerator_type(), f"{kind.__module__}."
+    accelerator = accelerator_type()
+    module = f"{kind.__module__}."
     return accelerator is not None and module.startswith(f"torch.{accelerator}.") and ".amp." not in module
 
 

@@ -39,7 +39,8 @@ from keepstep.state.tree import SCALARS, StateError, describe_leaf, is_array, is
 ValueNode = dict[str, Any]
 MAX_DEPTH = 16  # of values inside each other; each takes up to three of a snapshot's levels
 STACKED = 16  # a longer list of single values is saved as one array
-LOAD_ERRORS = (LookupError, AttributeError, TypeError, ValueError, ArithmeticError, RuntimeError)  # for a node that does not fit
+# For a node that does not fit.
+LOAD_ERRORS = (LookupError, AttributeError, TypeError, ValueError, ArithmeticError, RuntimeError)
 # Type -> (how to save it, how to rebuild it).
 _SIMPLE: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     PosixPath: (str, PosixPath),
@@ -48,7 +49,8 @@ _SIMPLE: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     timedelta: (lambda value: [value.days, value.seconds, value.microseconds], lambda saved: timedelta(*saved)),
     range: (lambda value: [value.start, value.stop, value.step], lambda saved: range(*saved)),
 }
-_REBUILD = {kind.__name__: rebuild for kind, (_, rebuild) in _SIMPLE.items()} | {"bytes": bytes.fromhex}  # in older checkpoints
+# In older checkpoints.
+_REBUILD = {kind.__name__: rebuild for kind, (_, rebuild) in _SIMPLE.items()} | {"bytes": bytes.fromhex}
 
 
 class UnsavableValueError(Exception):
@@ -125,7 +127,8 @@ class ValueSaver:
             self.files.add(str(value))
         if kind in SCALARS:
             return {"value": value}
-        if reference := self._known.reference(value):
+        reference = self._known.reference(value)
+        if reference:
             return reference
         if id(value) in self.seen:
             return {"again": self.seen[id(value)][0]}
@@ -157,7 +160,8 @@ class ValueSaver:
         """Return the contents of a container; for a dict, its keys and then its values. Raises Unsaved."""
         if isinstance(value, dict):
             return {"pairs": [self._keys(value, f"{path}#", depth), self.items(list(value.values()), path, depth)]}
-        items, kinds = list(value), set(map(type, value))
+        items = list(value)
+        kinds = set(map(type, value))
         if kinds <= SCALARS:
             self.files.update(item for item in (items if str in kinds else ()) if type(item) is str and item.endswith(SUFFIXES))
             return {"values": items}
@@ -184,7 +188,8 @@ class ValueSaver:
         """Save an object by its fields. The copy of a known module needs only its weights and numbers: the original has the rest."""
         self.seen[id(value)] = path, value
         original = self._known.original_of(value) if is_module(value) and not in_copy else None
-        fields, in_copy = fields_of(value), in_copy or original is not None
+        fields = fields_of(value)
+        in_copy = in_copy or original is not None
         if in_copy:
             fields = {key: item for key, item in fields.items() if type(item) in SCALARS or is_torch_tensor(item) or is_module(item)}
         if not all(may_set(value, key) for key in fields):

@@ -34,10 +34,14 @@ from keepstep.state.in_place import write_in_place
 from keepstep.state.parts import get_part_state, is_generator, restore_part
 from keepstep.state.tree import SCALARS, is_array, is_torch_tensor
 
-SAMPLED_VALUES, SAMPLED_IN_TENSOR = 4096, 256
+SAMPLED_VALUES = 4096
+SAMPLED_IN_TENSOR = 256
 WHOLE_BYTES = 1 << 20  # NumPy does not count writes as torch does, so we read more of its arrays
 COMPARED_ITEMS = 4096  # of a container, by identity
-WATCHED_ITEMS, WATCHED_ARRAYS, SAMPLED_ITEMS = 256, 2048, 32  # we look inside all items up to these numbers, and else inside a sample
+# We look inside all items up to these numbers, and else inside a sample.
+WATCHED_ITEMS = 256
+WATCHED_ARRAYS = 2048
+SAMPLED_ITEMS = 32
 SHARDED = ("deepspeed.DeepSpeedEngine", "torch.distributed.fsdp.FullyShardedDataParallel", "torch.distributed.fsdp.FSDPModule")
 
 
@@ -47,7 +51,8 @@ class ValueWatch:
     Once ``dirty``, the attribute is saved even if it changes back."""
 
     def __init__(self, value: Any) -> None:
-        self.value, self.dirty = value, False
+        self.value = value
+        self.dirty = False
 
     def changed(self) -> bool:
         return False
@@ -102,7 +107,8 @@ class _TensorWatch(ValueWatch):
         torch = sys.modules["torch"]
         dense = type(value) in (torch.Tensor, torch.nn.Parameter) and value.layout is torch.strided and not value.is_meta
         self._writes = None if value.is_inference() else value._version
-        self._shape, self._sample = value.shape, make_sample_index(value.shape, SAMPLED_IN_TENSOR)
+        self._shape = value.shape
+        self._sample = make_sample_index(value.shape, SAMPLED_IN_TENSOR)
         self._initial = value.detach()[self._sample].clone() if dense else None
 
     def changed(self) -> bool:
@@ -112,13 +118,15 @@ class _TensorWatch(ValueWatch):
         if self._initial is None:
             return False
         now = value.detach()[self._sample].to(self._initial.device)
-        return now.dtype != self._initial.dtype or not (now.equal(self._initial) or trees_equal(now.cpu(), self._initial.cpu()))  # NaN
+        # NaN.
+        return now.dtype != self._initial.dtype or not (now.equal(self._initial) or trees_equal(now.cpu(), self._initial.cpu()))
 
     def save(self, saver: ValueSaver, path: str) -> Any:
         return saver.save(self.value, path)
 
     def load(self, saved: Any, loader: ValueLoader, path: str) -> None:
-        torch, tensor = sys.modules["torch"], saved["tensor"][0]
+        torch = sys.modules["torch"]
+        tensor = saved["tensor"][0]
         with torch.inference_mode(self.value.is_inference()), torch.no_grad():
             if not write_in_place(self.value, tensor):
                 self.value.data = tensor.to(self.value.device)
@@ -192,7 +200,8 @@ class FieldsWatch(ValueWatch):
 
     def __init__(self, value: Any, watcher: WatchFactory, depth: int, weights: bool = True, skipped: Collection[str] = ()) -> None:
         super().__init__(value)
-        self._weights, self._skipped = weights, skipped
+        self._weights = weights
+        self._skipped = skipped
         self.locked: Collection[str] = ()  # fields that keep the script's value
         watcher.allowlist.add_type(type(value))
         self.watches = {key: watcher.watch(item, depth + 1) for key, item in self.fields().items()}

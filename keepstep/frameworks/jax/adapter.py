@@ -62,10 +62,13 @@ class JaxAdapter(PlainAdapter):
 
     def __init__(self) -> None:
         self.store = jax_group.CoordinationStore() if jax_group.has_joined() else None
-        self._initial: dict[str, list[Callable[[], Any]]] = {}  # weak references to each part's arrays, until the first step
-        self._finished: list[tuple[Any, list[Callable[[], Any]]]] = []  # each part, and its arrays after the last step
+        # Weak references to each part's arrays, until the first step.
+        self._initial: dict[str, list[Callable[[], Any]]] = {}
+        # Each part, and its arrays after the last step.
+        self._finished: list[tuple[Any, list[Callable[[], Any]]]] = []
         self._resumed = False
-        self._lengths: dict[str, int] = {}  # of the parts that are lists, as the script has built them
+        # Of the parts that are lists, as the script has built them.
+        self._lengths: dict[str, int] = {}
         self._growing: set[str] = set()  # parts that are saved whole
         self._by_leaves: set[str] = set()  # except for these; see ``_needs_leaves``
 
@@ -101,13 +104,16 @@ class JaxAdapter(PlainAdapter):
         self._finished = [(part, _references(part)) for part in watched]
         for _, references in self._finished:
             for reference in references:
-                if (array := reference()) is not None and not array.is_deleted():
+                array = reference()
+                if array is not None and not array.is_deleted():
                     array.block_until_ready()
-        initial, self._initial = self._initial, {}
+        initial = self._initial
+        self._initial = {}
         stale = [name for name, references in initial.items() if _still_has(parts[name], references)]
         if len(stale) < len(initial):  # something trains, so the rest may be frozen
             stale = [name for name in stale if name not in passed and not _changes_in_place(parts[name])]
-        if names := [name for name in stale if initial[name]]:
+        names = [name for name in stale if initial[name]]
+        if names:
             arguments = ", ".join(f"{name}={name}" for name in names)
             return EventReason.STATE_NOT_SAVED, STALE.format(names=", ".join(names), arguments=arguments)
         if initial and (text := NOT_JOINED if _trains_alone(parts) else self._compare_copies(parts)):
@@ -147,7 +153,8 @@ class JaxAdapter(PlainAdapter):
                 self._by_leaves.add(name)
                 trees[name] = _leaves(parts[name])
         for name, leaves in trees.items():
-            shared[name], own.parts[name] = {}, {}
+            shared[name] = {}
+            own.parts[name] = {}
             for path, leaf in leaves.items():
                 if not isinstance(leaf, jax.Array):
                     own.parts[name][path] = pack_sequences(leaf, to_node)
@@ -300,7 +307,8 @@ def _with_nodes(name: str, part: Any, nodes: dict[str, Any]) -> Any:
 
 def _restore_part(name: str, part: Any, saved: dict[str, Any], meshes: Sequence[Any]) -> Any:
     remedy = "Create the state the same way before run.restore"
-    if odd := sorted(_leaves(part).keys() ^ saved.keys()):
+    odd = sorted(_leaves(part).keys() ^ saved.keys())
+    if odd:
         raise StateError(f"restore: {name}{odd[0]} is only in the {'saved' if odd[0] in saved else 'new'} state. {remedy}")
 
     def leaf(keys: Any, like: Any) -> Any:

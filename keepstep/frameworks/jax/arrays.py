@@ -42,11 +42,13 @@ def array_to_node(array: Any) -> dict[str, Any]:
         raise StateError("this array was donated or deleted. Pass the newest state to each step, as in run.step(state=state)")
     key = None
     if jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key):
-        key, array = str(jax.random.key_impl(array)), jax.random.key_data(array)
+        key = str(jax.random.key_impl(array))
+        array = jax.random.key_data(array)
     description = _describe(array.sharding, array.dtype, array.committed, array.weak_type, key)
     if array.is_fully_replicated and array.sharding.addressable_devices:
         return {ARRAY: description, "data": np.asarray(array)}
-    shards = {_box(shard.index, array.shape).offset: shard.data for shard in array.addressable_shards}  # one of each set of replicas
+    # One of each set of replicas.
+    shards = {_box(shard.index, array.shape).offset: shard.data for shard in array.addressable_shards}
     pieces = [[list(offset), np.asarray(data)] for offset, data in shards.items()]
     return {ARRAY: description, "data": {SHARDED: list(array.shape), "placements": [], "pieces": pieces}}
 
@@ -58,7 +60,8 @@ def _describe(sharding: Any, dtype: Any, committed: bool, weak: bool, key: str |
     if isinstance(sharding, NamedSharding):
         if getattr(sharding.spec, "unreduced", None):
             raise StateError("this array holds partial sums, which cannot be saved. Call jax.reshard on it first")
-        mesh, position = sharding.mesh, {device: i for i, device in enumerate(jax.devices())}
+        mesh = sharding.mesh
+        position = {device: i for i, device in enumerate(jax.devices())}
         order = [position.get(device) for device in mesh.devices.flat]
         facts |= {"spec": list(sharding.spec), "axes": dict(mesh.shape), "types": _axis_types(mesh)}
         facts["order"] = None if order == list(position.values()) else order
@@ -71,10 +74,12 @@ def _axis_types(mesh: Any) -> list[str]:
 
 def node_to_array(node: dict[str, Any], like: Any, meshes: Sequence[Any]) -> Any:
     """Rebuild an array. ``like`` is the script's value in its place, and ``meshes`` are those of the script's state. Raises StateError."""
-    facts, data = json.loads(node[ARRAY]), node["data"]
+    facts = json.loads(node[ARRAY])
+    data = node["data"]
     if not is_sharded_node(data):
         data = make_sharded_node(data.shape, [], (0,) * data.ndim, data)
-    shape, dtype = tuple(data[SHARDED]), np.dtype(facts["dtype"])
+    shape = tuple(data[SHARDED])
+    dtype = np.dtype(facts["dtype"])
     saved_shape = shape[:-1] if facts["key"] else shape
     if like is not None and np.shape(like) != saved_shape:
         raise StateError(f"it has the shape {np.shape(like)}, but was saved with {saved_shape}")
@@ -85,9 +90,11 @@ def node_to_array(node: dict[str, Any], like: Any, meshes: Sequence[Any]) -> Any
     wanted = [_box(index, shape) for index in indices.values()]
     with ReadBatch() as reads:
         pieces = [read_box(reads, data, box, np.empty(box.shape, dtype)) for box in wanted]
-    # JAX's public functions cannot create a weakly typed array, and ``device_put`` compares the values of all ranks.
+    # JAX's public functions cannot create a weakly typed array, and ``device_put`` compares the
+    # values of all ranks.
     kind = jax._src.core.ShapedArray(shape, dtype, weak_type=facts["weak"])
-    if hasattr(jax._src.core, "update_aval_with_sharding"):  # in early versions, a type has no sharding
+    # In early versions, a type has no sharding.
+    if hasattr(jax._src.core, "update_aval_with_sharding"):
         kind = jax._src.core.update_aval_with_sharding(kind, sharding)
     committed = facts["committed"] or sharding.num_devices > 1
     array = jax._src.interpreters.pxla.batched_device_put(kind, sharding, pieces, list(indices), committed=committed)
@@ -123,7 +130,9 @@ def _choose_sharding(facts: dict[str, Any], given: Any, meshes: Sequence[Any]) -
 
 def _saved_mesh(facts: dict[str, Any]) -> Any:
     """Rebuild the mesh. If it had all devices, its first axis adapts to their number."""
-    devices, order, (_, *others) = np.array(jax.devices()), facts["order"], facts["axes"].values()
+    devices = np.array(jax.devices())
+    order = facts["order"]
+    (_, *others) = facts["axes"].values()
     if (None in order or facts["device_count"] != len(devices)) if order else len(devices) % math.prod(others):
         raise StateError(f"its mesh {facts['axes']} does not fit the job's {len(devices)} devices, and the new state is on no such mesh")
     grid = (devices[order] if order else devices).reshape(-1, *others)

@@ -27,8 +27,12 @@ class CompilationCache:
     """One file per entry, which appears whole or not at all. It starts with a checksum, because JAX's zstd format has none."""
 
     def __init__(self, folder: Path, max_bytes: int = MAX_BYTES, writers: int = 1) -> None:
-        self._path, self._max_bytes, self._writers = folder, max_bytes, writers  # JAX reads ``_path``
-        self._room: int | None = None  # this process's share of the bytes that were free at its first write
+        # JAX reads ``_path``.
+        self._path = folder
+        self._max_bytes = max_bytes
+        self._writers = writers
+        # This process's share of the bytes that were free at its first write.
+        self._room: int | None = None
 
     def get(self, key: str) -> bytes | None:
         """Return an entry; None if it is missing or damaged."""
@@ -86,7 +90,8 @@ def use_job_cache() -> None:
 
 
 def _write(key: str, seconds: float, name: str, backend: Any, executable: Any, host_callbacks: Any = ()) -> None:
-    if host_callbacks:  # their addresses are valid in this process only; newer versions bind them on loading
+    # Their addresses are valid in this process only; newer versions bind them on loading.
+    if host_callbacks:
         return
     try:
         jax._src.compilation_cache.put_executable_and_time(key, name, executable, backend, int(seconds))

@@ -30,7 +30,8 @@ from keepstep.patches.jax import COMPILE_CACHE, GLOO_INTERFACE, GPU_CHECK, JOIN
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.rank_config import read_environment
 
-NEVER_S = 7 * 24 * 3600  # for JAX's time limits, which would abort the healthy ranks; the job's own limits apply instead
+# For JAX's time limits, which would abort the healthy ranks; the job's own limits apply instead.
+NEVER_S = 7 * 24 * 3600
 POLL_S = 0.005
 POLL_LIMIT_S = 30.0
 HEARTBEAT_S = 10  # of older versions, which count missing heartbeats
@@ -79,10 +80,12 @@ def join_ranks(**given: Any) -> None:
         options["local_device_ids"] = choose_rank_gpus(place.local_rank, place.local_world_size, listed_gpus(os.environ))
     ours = os.environ.get("JAX_COORDINATOR_ADDRESS") or f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
     if given.get("coordinator_address", ours) == ours:
-        options["coordinator_address"] = options["coordinator_bind_address"] = ours  # by default, JAX listens on all addresses
+        # By default, JAX listens on all addresses.
+        options["coordinator_address"] = options["coordinator_bind_address"] = ours
         if place.rank > 0:
             _wait_for_listener(ours)
-    options |= given | {"cluster_detection_method": "deactivate"}  # Slurm's variables describe the node, not this rank
+    # Slurm's variables describe the node, not this rank.
+    options |= given | {"cluster_detection_method": "deactivate"}
     initialize = partial(type(_state()).initialize, _state())  # without our wrapper
     if environment.shm:
         options |= {name: limit for name, limit in _NO_LIMITS.items() if name in inspect.signature(initialize).parameters}
@@ -92,18 +95,22 @@ def join_ranks(**given: Any) -> None:
     if threading.current_thread() is threading.main_thread():
         # JAX's preemption service has taken SIGTERM. We cannot turn it off, because Orbax needs it.
         signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM) or signal.SIG_DFL)
-        # JAX aborts when rank 0 dies. Python's stacks would push that reason out of the log lines by which KeepStep assigns blame.
+        # JAX aborts when rank 0 dies. Python's stacks would push that reason out of the log lines
+        # by which KeepStep assigns blame.
         signal.signal(signal.SIGABRT, signal.SIG_DFL)
 
 
 def _configure_gloo() -> None:
-    if jax.config.values.get(_CPU_COLLECTIVES, "") in (None, "none"):  # the default of early versions
+    # The default of early versions.
+    if jax.config.values.get(_CPU_COLLECTIVES, "") in (None, "none"):
         jax.config.update(_CPU_COLLECTIVES, "gloo")
-    if not (interfaces := os.environ.get("GLOO_SOCKET_IFNAME")):
+    interfaces = os.environ.get("GLOO_SOCKET_IFNAME")
+    if not interfaces:
         return
 
     def on_interface(make: Any, *args: Any, **options: Any) -> Any:
-        return make(*args, **{"interface": interfaces.split(",")[0]} | options)  # JAX would use the address of the host name
+        # JAX would use the address of the host name.
+        return make(*args, **{"interface": interfaces.split(",")[0]} | options)
 
     jaxlib = sys.modules["jaxlib"]
     try:
@@ -155,7 +162,8 @@ class _RecordedExit(SystemExit):
 
     def __getattribute__(self, name: str) -> Any:
         value = super().__getattribute__(name)
-        if name == "code" and value and sys._getframe().f_back is None:  # the interpreter asks, so the script has not caught it
+        # The interpreter asks, so the script has not caught it.
+        if name == "code" and value and sys._getframe().f_back is None:
             exit_status.mark_failed(value if isinstance(value, int) else 1)
         return value
 
@@ -220,10 +228,12 @@ def check_at_first_use() -> None:
     def checked() -> Any:
         backends = original()
         if read_gpu_assignment() is not None:
-            if not jax.config.jax_platforms:  # else the user has chosen, and JAX raises an error by itself
+            # Else the user has chosen, and JAX raises an error by itself.
+            if not jax.config.jax_platforms:
                 seen = sum(backend.local_device_count() for name, backend in backends.items() if name != "cpu")
                 require_gpus("JAX", seen, shares=read_environment().place.local_world_size)
             undo.close()
         return backends
 
-    undo = GPU_CHECK.replace(jax._src.xla_bridge, backends=checked)  # ``wrap`` would swallow the error about missing GPUs
+    # ``wrap`` would swallow the error about missing GPUs.
+    undo = GPU_CHECK.replace(jax._src.xla_bridge, backends=checked)

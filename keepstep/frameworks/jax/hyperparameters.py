@@ -24,7 +24,8 @@ class JaxHyperparameters(PartHyperparameters):
         self, parts: Mapping[str, Any], leaves_of: Callable[[Any], dict[str, Any]], with_leaves: Callable[[str, Any, dict[str, Any]], Any]
     ) -> None:
         super().__init__(parts)
-        self._leaves_of, self._with_leaves = leaves_of, with_leaves
+        self._leaves_of = leaves_of
+        self._with_leaves = with_leaves
         self._records = {name: {path: _read(leaf) for path, leaf in self._hyperparameters(part).items()} for name, part in parts.items()}
 
     def _hyperparameters(self, part: Any) -> dict[str, Any]:
@@ -35,15 +36,15 @@ class JaxHyperparameters(PartHyperparameters):
         return self._records
 
     def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[HyperparameterChange]]:
-        parts, changes = dict(parts), []
+        parts = dict(parts)
+        changes = []
         for name, record in self._records.items():
             edited = {path: old[name][path] for path, new in record.items() if old.get(name, {}).get(path, new) != new}
-            leaves, nodes = self._hyperparameters(parts[name]) if edited else {}, {}
+            leaves = self._hyperparameters(parts[name]) if edited else {}
+            nodes = {}
             for path, before in edited.items():
-                value, change = (
-                    rescale_rate(before, record[path], _read(leaves[path])),
-                    HyperparameterChange(name + path, before, record[path]),
-                )
+                value = rescale_rate(before, record[path], _read(leaves[path]))
+                change = HyperparameterChange(name + path, before, record[path])
                 nodes[path] = array_to_node(leaves[path]) | {"data": np.asarray(value, leaves[path].dtype)}
                 changes.append(change if value == change.new else replace(change, note=f"its schedule is now at {format_value(value)}"))
             if nodes:

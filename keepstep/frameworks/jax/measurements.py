@@ -41,7 +41,8 @@ def _has_moment(node: Any) -> bool:
 def make_profiler_options() -> Any:
     """Return options for the profiler. Tracing Python's calls would slow the steps down."""
     options = jax.profiler.ProfileOptions()
-    options.python_tracer_level, options.enable_hlo_proto = 0, False
+    options.python_tracer_level = 0
+    options.enable_hlo_proto = False
     return options
 
 

@@ -95,11 +95,13 @@ class TorchAdapter(FrameworkAdapter):
 
     def __init__(self, place: RankPosition, launched: bool) -> None:
         check_torch()
-        self._alone, self._world_size = place.world_size == 1, place.world_size
+        self._alone = place.world_size == 1
+        self._world_size = place.world_size
         self.device = choose_device(place.local_rank)
         self.store: KeyValueStore | None = None
         self._joined = False
-        # Set at the first capture. Parameters added later count as the rank's own, which is always correct.
+        # Set at the first capture. Parameters added later count as the rank's own, which is always
+        # correct.
         self._equal: dict[str, frozenset[str]] | None = None
         self._replicated: set[int] = set()
         self._weights: dict[str, frozenset[str]] = {}
@@ -123,8 +125,10 @@ class TorchAdapter(FrameworkAdapter):
         if self.device.type != "cpu":  # also if the script's group has only gloo
             FLIGHT_RECORDER.attempt(watch_collectives, dist.get_world_size() if dist.is_initialized() else place.world_size)
         if not dist.is_initialized():
-            self.store, self._joined = create_group(self.device, launched), True
-        elif launched and dist.get_world_size() == place.world_size:  # the script or its trainer has joined
+            self.store = create_group(self.device, launched)
+            self._joined = True
+        elif launched and dist.get_world_size() == place.world_size:
+            # The script or its trainer has joined.
             _, self.store = dist.distributed_c10d._world.pg_map[dist.group.WORLD]
 
     @classmethod
@@ -153,10 +157,13 @@ class TorchAdapter(FrameworkAdapter):
         self._windows.release_optimizers()
 
     def _find_wrappers(self, parts: dict[str, Any]) -> None:
-        self._engines, self._flat, self._in_engines = {}, {}, set()
+        self._engines = {}
+        self._flat = {}
+        self._in_engines = set()
         try:
             for name, part in parts.items():
-                if engine := find_engine_state(part):
+                engine = find_engine_state(part)
+                if engine:
                     self._engines[name] = engine
             for name, part in parts.items():
                 if is_saved_by(self._engines, part):
@@ -185,7 +192,9 @@ class TorchAdapter(FrameworkAdapter):
             self._lead = [] if self._alone else [name for name, part in parts.items() if self._equal.get(name) and _copies_buffers(part)]
             self._lora = describe_lora_adapters(parts)
         own: dict[str, Any] = {name: {} for name in sorted(self._in_engines)}
-        shared, places, parts = {}, {}, self._without_engines_optimizers(parts)
+        shared = {}
+        places = {}
+        parts = self._without_engines_optimizers(parts)
         for name, part in parts.items():
             state, places[name] = self._state(name, part)
             if isinstance(part, torch.nn.Module):
@@ -198,7 +207,8 @@ class TorchAdapter(FrameworkAdapter):
             else:
                 own[name] = state
         orders = {name: order.known for name, order in self._orders.items() if order.known is not None}
-        random, window = self._random_state(), self._windows.state(parts)
+        random = self._random_state()
+        window = self._windows.state(parts)
         mine = RankLocalState(
             own, random, window=window, buckets=orders, lead=self._lead, requires_grad=self._trainable.state(), lora=self._lora
         )
@@ -378,7 +388,8 @@ def restore_torch_part(
     if isinstance(part, torch.optim.Optimizer):
         others = restore_placement({key: value for key, value in state.items() if key != "state"}, places or {}, device)
         state = state | others
-        if (scale := state.pop(SCALER, None)) and (scaler := find_grad_scaler(part)):
+        scale = state.pop(SCALER, None)
+        if scale and (scaler := find_grad_scaler(part)):
             scaler.load_state_dict(scale)
         load_optimizer(part, state, frozenset(replaced))
         return part
@@ -386,7 +397,8 @@ def restore_torch_part(
         return unpack_sequences(restore_placement(state, places or {}, device, part, frozenset(replaced)))
     try:
         uploaded = restore_placement(state, places or {}, device)
-    except torch.OutOfMemoryError:  # then the object has its large tensors already, and copies into them
+    except torch.OutOfMemoryError:
+        # Then the object has its large tensors already, and copies into them.
         uploaded = restore_placement(state, {}, CPU)
     restored = restore_part(part, uploaded)
     if isinstance(part, DataLoader):

@@ -16,11 +16,15 @@ CPU = torch.device("cpu")
 
 def choose_device(local_rank: int) -> torch.device:
     """Make the rank's accelerator the current one and return it. Return the CPU if there is none. Raises GpusMissing."""
-    kind, count = accelerator_type(), count_visible_gpus()
-    asked_for_none = NO_GPUS.items() <= os.environ.items()  # an accelerator without a row ignores these variables
-    if kind is None or not count or asked_for_none or kind == "mps":  # Apple's GPUs have no backend for collectives
+    kind = accelerator_type()
+    count = count_visible_gpus()
+    # An accelerator without a row ignores these variables.
+    asked_for_none = NO_GPUS.items() <= os.environ.items()
+    # Apple's GPUs have no backend for collectives.
+    if kind is None or not count or asked_for_none or kind == "mps":
         return CPU
-    device = torch.device(kind, local_rank % count)  # none is missing, so the job has chosen fewer GPUs than ranks
+    # None is missing, so the job has chosen fewer GPUs than ranks.
+    device = torch.device(kind, local_rank % count)
     torch.accelerator.set_device_index(device)
     return device
 

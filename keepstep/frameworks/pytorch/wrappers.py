@@ -23,7 +23,8 @@ def find_grad_scaler(optimizer: Any) -> Any:
 
 def unwrap_compiled(module: Any) -> Any:
     """Return the module inside torch.compile."""
-    return module if is_engine(module) else getattr(module, "_orig_mod", module)  # an engine lends out the attributes of its module
+    # An engine lends out the attributes of its module.
+    return module if is_engine(module) else getattr(module, "_orig_mod", module)
 
 
 def unwrap_module(module: torch.nn.Module) -> torch.nn.Module:

@@ -17,7 +17,8 @@ FOLDER = os.path.dirname(os.path.abspath(__file__))
 CALLBACKS_VARIABLE = "KEEPSTEP_CALLBACKS"  # "0": no trainer gets KeepStep's callback unasked
 FOLDER_VARIABLE = "KEEPSTEP_SITE"
 PYTHON_VARIABLE = "KEEPSTEP_PYTHON"  # the job's own interpreter
-# For a .pth file, with which an interpreter finds this file even if a script has replaced PYTHONPATH.
+# For a .pth file, with which an interpreter finds this file even if a script has replaced
+# PYTHONPATH.
 PATH_LINE = f'import os, sys; "{FOLDER_VARIABLE}" in os.environ and sys.path.insert(0, os.environ["{FOLDER_VARIABLE}"])\n'
 
 
@@ -26,7 +27,9 @@ class LibraryHook:
     ``purpose``: a phrase that can follow "KeepStep cannot". ``trains``: for a hook that adds a callback, "Class.method" in the module."""
 
     def __init__(self, target: str, purpose: str = "add its callback", trains: str = "") -> None:
-        self.target, self.purpose, self.trains = target, purpose, trains
+        self.target = target
+        self.purpose = purpose
+        self.trains = trains
 
 
 _SAME_RUN = "continue the tracker's run after a restart"
@@ -116,7 +119,8 @@ def _step_down_at_training(library: "Any", trains: str, reason: str, remedy: str
     python = os.environ[PYTHON_VARIABLE]  # it can import KeepStep, even if this interpreter cannot
 
     def train(*args: "Any", **options: "Any") -> "Any":
-        import_module("subprocess").check_call([python, "-c", _STEP_DOWN, reason, remedy])  # it fails if the job demands more
+        # It fails if the job demands more.
+        import_module("subprocess").check_call([python, "-c", _STEP_DOWN, reason, remedy])
         return original(*args, **options)
 
     setattr(trainer, method, import_module("functools").wraps(original)(train))
@@ -166,4 +170,5 @@ if __name__ == "sitecustomize":
     install_hooks()
     sys.path[:] = [entry for entry in sys.path if entry != FOLDER]
     del sys.modules[__name__]
-    import_module(__name__)  # the one that this file hides; Python ignores the error if there is none
+    # The one that this file hides; Python ignores the error if there is none.
+    import_module(__name__)

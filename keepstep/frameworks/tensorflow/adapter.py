@@ -41,7 +41,8 @@ from keepstep.verification.sketch import LeafSelector, ReadingKind
 MULTI_WORKER = "multi_worker_mirrored"
 OPTIMIZER = "optimizer#"  # starts the paths of an optimizer's variables
 OTHER_DEVICES = "Resuming the state of {before} devices with {now}. They take the saved batch norm statistics and seeds in turn"
-_UNLISTED = (keras.Layer, keras.Metric, keras.Variable, keras.random.SeedGenerator, tf.random.Generator)  # by tf.Module.variables
+# By tf.Module.variables.
+_UNLISTED = (keras.Layer, keras.Metric, keras.Variable, keras.random.SeedGenerator, tf.random.Generator)
 
 
 class TensorFlowAdapter(FrameworkAdapter):
@@ -50,15 +51,19 @@ class TensorFlowAdapter(FrameworkAdapter):
     can_reapply = True
     may_profile = True
     is_unasked = False  # KeepStep has added its callback itself, so the model may be unbuilt
-    awaits_variables = False  # such a model gets its saved values only after a batch has created all variables
+    # Such a model gets its saved values only after a batch has created all variables.
+    awaits_variables = False
 
     def __init__(self, strategy: str | None, devices: int | None) -> None:
         self.strategy: Any = None
-        self.unrestored: list[str] = []  # how parts differ from their saved state, although they have all their weights
+        # How parts differ from their saved state, although they have all their weights.
+        self.unrestored: list[str] = []
         self._optimizers: list[Any] = []
         self._iterations: list[int] = []  # iterations of each optimizer after the last step
-        self._mismatch: StateError | None = None  # the state belongs to a later fit, and is only partly restored
-        self._restored: tuple[dict[str, Any], RankLocalState] | None = None  # until the first step, see ``reapply``
+        # The state belongs to a later fit, and is only partly restored.
+        self._mismatch: StateError | None = None
+        # Until the first step, see ``reapply``.
+        self._restored: tuple[dict[str, Any], RankLocalState] | None = None
         if strategy in (None, "mirrored"):
             self.strategy = tf.distribute.MirroredStrategy(_devices(devices))
 
@@ -69,7 +74,8 @@ class TensorFlowAdapter(FrameworkAdapter):
         if environment.strategy == MULTI_WORKER:
             adapter.store = open_store(environment)
             adapter.strategy = join_workers(environment.place)
-            # Other workers ask rank 0 before each collective. TensorFlow 2.21's profiler uses that event after freeing it, and may crash.
+            # Other workers ask rank 0 before each collective. TensorFlow 2.21's profiler uses that
+            # event after freeing it, and may crash.
             adapter.may_profile = environment.place.rank == 0
         legacy_keras.keep_seeds_in_variables()
         return adapter
@@ -86,7 +92,8 @@ class TensorFlowAdapter(FrameworkAdapter):
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
         """Return (state that is equal on all ranks, state of this rank)."""
-        shared, own = {}, {}
+        shared = {}
+        own = {}
         for name, part in parts.items():
             if _has_variables(part):
                 shared[name], own[name] = _state(part)
@@ -102,16 +109,21 @@ class TensorFlowAdapter(FrameworkAdapter):
 
     def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState) -> dict[str, Any]:
         """Restore the parts, and build optimizers that have no variables yet. Raises StateError naming the part and the variable."""
-        # The script may still unfreeze layers or compile again before the fit that saved this state. That fit calls ``reapply``.
+        # The script may still unfreeze layers or compile again before the fit that saved this
+        # state. That fit calls ``reapply``.
         first = self._restored is None or self._restored[1] is not own
         if first:
             self.awaits_variables = self.is_unasked and "fit" in own.attached
         early = (first or self.is_unasked) and own.attached.get("fit", {}).get("past")
-        shared, own.parts = load_tree(shared), load_tree(own.parts)  # ``reapply`` may come after the snapshot is gone
-        self._restored, self._mismatch = (shared, own), None
+        # ``reapply`` may come after the snapshot is gone.
+        shared = load_tree(shared)
+        own.parts = load_tree(own.parts)
+        self._restored = (shared, own)
+        self._mismatch = None
         self.unrestored = []
         restored = {}
-        for name, part in sorted(parts.items(), key=lambda item: is_optimizer(item[1])):  # a model builds its optimizer
+        # A model builds its optimizer.
+        for name, part in sorted(parts.items(), key=lambda item: is_optimizer(item[1])):
             state = own.parts[name]
             if _has_variables(part):
                 try:
@@ -158,7 +170,8 @@ class TensorFlowAdapter(FrameworkAdapter):
         for name, part in parts.items():
             if _has_variables(part) and not legacy_keras.hides_variables(part):
                 found[name] = {_path(v): tuple(v.shape) for v in _model_variables(part)}
-                if (optimizer := _optimizer_of(part)) is not None and optimizer is not part:
+                optimizer = _optimizer_of(part)
+                if optimizer is not None and optimizer is not part:
                     found[name]["optimizer"] = (type(optimizer).__name__, len(part.trainable_variables))
         return found
 
@@ -202,10 +215,13 @@ class TensorFlowAdapter(FrameworkAdapter):
         if self.awaits_variables:
             self._mismatch = StateError(f"restore: this fit ends before its first batch, so {name} cannot be restored. Raise its epochs")
             return
-        if optimizer is not None and not _is_built(optimizer) and len(state) > len(_variables(part)):  # a GAN may never use it
-            strategy = getattr(part, "distribute_strategy", self.strategy)  # the script may have built it outside our scope
+        # A GAN may never use it.
+        if optimizer is not None and not _is_built(optimizer) and len(state) > len(_variables(part)):
+            # The script may have built it outside our scope.
+            strategy = getattr(part, "distribute_strategy", self.strategy)
             with strategy.scope() if strategy is not None else tf.name_scope(""):
-                build = getattr(optimizer, "_create_all_weights", None) or optimizer.build  # the first is in tf_keras.optimizers.legacy
+                # The first is in tf_keras.optimizers.legacy.
+                build = getattr(optimizer, "_create_all_weights", None) or optimizer.build
                 build(part.trainable_variables)
         variables = _variables(part)
         if self.is_unasked and variables.keys() != state.keys():
@@ -315,7 +331,8 @@ def _refuse_unbuilt(name: str, part: Any, parts: Collection[Any]) -> None:
         any(isinstance(one, keras.Layer | keras.Variable) for one in _find_unlisted_objects(part))
         and (optimizer := _optimizer_of(part)) is not None
     ):
-        _refuse_unbuilt(f"{name}.optimizer", optimizer, ())  # we cannot know the order of its variables
+        # We cannot know the order of its variables.
+        _refuse_unbuilt(f"{name}.optimizer", optimizer, ())
     elif hasattr(part, "layers") and _has_variables(part) and not any(getattr(layer, "built", True) for layer in (part, *part.layers)):
         raise StateError(
             f"restore: {name} has no variables yet, so a restart could not restore them. Build it first, with an Input or {name}.build"
@@ -324,7 +341,8 @@ def _refuse_unbuilt(name: str, part: Any, parts: Collection[Any]) -> None:
 
 def _state(part: Any) -> tuple[dict[str, Any], dict[str, list[Any]]]:
     """Return by path (the variables that are equal on all replicas, the local replicas of the others)."""
-    equal, own = {}, {}
+    equal = {}
+    own = {}
     for path, variable in _variables(part).items():
         replicas = replicas_of(variable)
         if _stays_equal(path, unwrap_variable(variable)):
@@ -401,7 +419,8 @@ def _variables(part: Any) -> dict[str, Any]:
         path = _path(variable)
         counts[path] += 1
         found[path if counts[path] == 1 else f"{path}#{counts[path]}"] = variable
-    if (optimizer := _optimizer_of(part)) is not None:
+    optimizer = _optimizer_of(part)
+    if optimizer is not None:
         listed = optimizer.variables
         slots = [*(listed() if callable(listed) else listed), *legacy_keras.optimizer_settings(optimizer)]
         found |= {f"{OPTIMIZER}{number}": variable for number, variable in enumerate(slots)}

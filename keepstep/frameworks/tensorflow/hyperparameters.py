@@ -42,7 +42,8 @@ class KerasHyperparameters(PartHyperparameters):
             optimizer = self._optimizer_of(part)
             inner = getattr(optimizer, "inner_optimizer", optimizer)  # loss scaling wraps it
             if inner is not None and all(inner is not known for known in self._optimizers.values()):
-                number = self._records.get(name, {}).get("number", 0) + 1  # a script may compile again between fits
+                # A script may compile again between fits.
+                number = self._records.get(name, {}).get("number", 0) + 1
                 self._optimizers[name], self._records[name] = inner, {"number": number, "config": _config(inner)}
 
     def optimizers(self) -> dict[str, Any]:

@@ -53,8 +53,10 @@ def replicas_of(variable: Any) -> Any:
 
 
 def _replicas(variable: Any) -> Any:
-    inner, replicas = unwrap_variable(variable), replicas_of(variable)
+    inner = unwrap_variable(variable)
+    replicas = replicas_of(variable)
     if replicas[0] is variable or inner.synchronization.name == "ON_READ":
         return replicas
-    may_differ = inner.aggregation.name == "NONE" and not inner.trainable  # as the metrics of Keras 3.5 do
+    # As the metrics of Keras 3.5 do.
+    may_differ = inner.aggregation.name == "NONE" and not inner.trainable
     return replicas if may_differ else [variable]

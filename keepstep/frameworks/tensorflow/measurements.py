@@ -59,7 +59,8 @@ def prepare_all_reduce(strategy: Any, values: Any) -> PreparedAllReduce:
     copies = strategy.run(lambda: tf.identity(values / local))
 
     def on_replica(copy: Any) -> Any:
-        total = tf.distribute.get_replica_context().all_reduce("SUM", tf.identity(copy))  # an argument has no device
+        # An argument has no device.
+        total = tf.distribute.get_replica_context().all_reduce("SUM", tf.identity(copy))
         return total, total[0]
 
     graph = tf.function(lambda copies: strategy.experimental_local_results(strategy.run(on_replica, (copies,))), autograph=False)

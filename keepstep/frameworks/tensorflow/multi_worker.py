@@ -21,7 +21,8 @@ from keepstep.patches.tensorflow import FIT_ON_WORKERS, WORKERS
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.state.tree import StateError
 
-CONNECT_S, RETRY_S = 1.0, 0.01
+CONNECT_S = 1.0
+RETRY_S = 0.01
 
 
 def join_workers(place: RankPosition) -> Any:
@@ -32,7 +33,8 @@ def join_workers(place: RankPosition) -> Any:
             "keepstep.start creates the MultiWorkerMirroredStrategy. Call it before the first TensorFlow operation, "
             "and use run.strategy instead of your own"
         )
-    if gpus := tf.config.list_physical_devices("GPU"):
+    gpus = tf.config.list_physical_devices("GPU")
+    if gpus:
         tf.config.set_visible_devices(gpus[place.local_rank % len(gpus) :: place.local_world_size], "GPU")
     context.context().configure_coordination_service(service_type="")
     WORKERS.replace(CollectiveAllReduceExtended, _enable_check_health=False)

@@ -32,11 +32,13 @@ class ParameterServerAdapter(TensorFlowAdapter):
         super().__init__("parameter_server", None)
         self.strategy = strategy
         self._servers = servers  # they end with their last reference
-        self._coordinator = tf.distribute.coordinator.ClusterCoordinator(strategy)  # the script gets the same object
+        # The script gets the same object.
+        self._coordinator = tf.distribute.coordinator.ClusterCoordinator(strategy)
 
     @classmethod
     def join(cls, environment: RankConfig) -> ParameterServerAdapter:
-        os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")  # else the chief waits for a dead worker, and never hands its work on
+        # Else the chief waits for a dead worker, and never hands its work on.
+        os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")
         servers = []
         if "TF_CONFIG" in os.environ:
             tf.config.set_visible_devices([], "GPU")
@@ -68,7 +70,8 @@ class ParameterServerAdapter(TensorFlowAdapter):
         return {}, own
 
     def step_finished(self) -> None:
-        self._coordinator.join()  # so that a snapshot has all the work of its step, and none of the next
+        # So that a snapshot has all the work of its step, and none of the next.
+        self._coordinator.join()
         super().step_finished()
 
 

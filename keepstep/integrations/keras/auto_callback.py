@@ -36,7 +36,8 @@ _PARTLY_RESTORED = (
 MAX_FITS_PER_STAGE = 1000  # each snapshot holds the callbacks' state of them all
 _FIT_COUNT = "fit_count"
 _STEP_DOWN = "step_down"  # in the memory of a stage, which may have many fits
-_abandoned: WeakKeyDictionary[Any, tuple[StepDownHandler, str, str]] = WeakKeyDictionary()  # by model, with reason and remedy
+# By model, with reason and remedy.
+_abandoned: WeakKeyDictionary[Any, tuple[StepDownHandler, str, str]] = WeakKeyDictionary()
 
 
 class _PassiveTensorFlowAdapter(TensorFlowAdapter):
@@ -61,7 +62,8 @@ def check_state(model: Any) -> None:
 
 def fit_with_snapshots(call: FitCall) -> Any:
     """Return the result of the fit. Raises SystemExit if the job is being stopped."""
-    run, model = keepstep.run.current_or_start("tensorflow", _PassiveTensorFlowAdapter), call.model
+    run = keepstep.run.current_or_start("tensorflow", _PassiveTensorFlowAdapter)
+    model = call.model
     adapter = run._session.framework
     assert isinstance(adapter, TensorFlowAdapter)
     if isinstance(adapter, _PassiveTensorFlowAdapter):
@@ -95,7 +97,8 @@ def _prepare_stage(run: keepstep.run.Run, call: FitCall) -> None:
     run._session.stages.upcoming = hyperparameters = describe_keras(call.model, call.arguments["batch_size"])
     step_down = run._session.stage.memory[_STEP_DOWN] = StepDownHandler(hyperparameters)
     run._session.stage.memory[_FIT_COUNT] = 0
-    if (earlier := step_down.recall()) and step_down.repeat(earlier, has_checkpoint=False):
+    earlier = step_down.recall()
+    if earlier and step_down.repeat(earlier, has_checkpoint=False):
         _abandoned[call.model] = step_down, earlier.reason, earlier.remedy
 
 

@@ -39,7 +39,8 @@ from keepstep.state.tree import StateError
 REPLAY_LIMIT_S = 120.0  # for reading finished epochs again
 # Stops Keras's loop over batches like True does, but differs from a True that another callback set.
 _END_OF_EPOCH = "end of epoch"
-_trained: WeakSet[Any] = WeakSet()  # models that have begun a stage; two that take turns would begin stages without end
+# Models that have begun a stage; two that take turns would begin stages without end.
+_trained: WeakSet[Any] = WeakSet()
 _CSV_LOGGERS = tuple(package.callbacks.CSVLogger for package in legacy_keras.PACKAGES)
 _LOST_MODEL = "The model of this fit is not saved, so a restart loses it. Pass it to run.restore(model=model)"
 _LOST_DATA = (
@@ -92,15 +93,18 @@ class KeepStep(legacy_keras.DualKerasCallback):
         self._history: Any = None
         self._all: list[Any] = []  # its callbacks
         self._others = AttributeTracker({}, {}, run._session.warn)
-        self._whole_fit = self._others  # also has what ``on_train_begin`` creates, because a skipped fit does not call it
+        # Also has what ``on_train_begin`` creates, because a skipped fit does not call it.
+        self._whole_fit = self._others
         self._saved: dict[str, Any] | None = None  # restored state, until the first batch
         self._earlier_fits = 0
         self._first_epoch: int | None = None
         self.skipped = False
         self._position = FitPosition()
-        self._input: FitInput | None = None  # None if another loop than Keras's ``fit`` calls the callbacks
+        # None if another loop than Keras's ``fit`` calls the callbacks.
+        self._input: FitInput | None = None
         self._patches = ExitStack()  # last until the fit ends
-        self._last_batch_logs: dict[str, Any] | None = None  # logs of the last batch of an epoch, until it counts
+        # Logs of the last batch of an epoch, until it counts.
+        self._last_batch_logs: dict[str, Any] | None = None
         self._logs: dict[str, float] = {}  # of the last epoch
         self._ending = ExitStack()  # closes the phase "eval"
 
@@ -114,9 +118,12 @@ class KeepStep(legacy_keras.DualKerasCallback):
         """Return the result of a fit that has this callback."""
         self._input = FitInput(call.arguments, legacy_keras.is_layer(call.model))
         first = int(call.arguments["initial_epoch"])
-        self._position, self._first_epoch = FitPosition(first, first), None
-        if first and self._run._session.environment.restore:  # a replay may have to begin earlier, and Keras cannot go back to epoch 0
-            self._first_epoch, call.arguments["initial_epoch"] = first, 0
+        self._position = FitPosition(first, first)
+        self._first_epoch = None
+        # A replay may have to begin earlier, and Keras cannot go back to epoch 0.
+        if first and self._run._session.environment.restore:
+            self._first_epoch = first
+            call.arguments["initial_epoch"] = 0
         if self._run._session.environment.shm and self._run.world_size == 1:
             self._patches.enter_context(self._input.control_shuffle())
         try:
@@ -153,10 +160,12 @@ class KeepStep(legacy_keras.DualKerasCallback):
     def begin(self) -> None:
         """Restore the state and find where to resume, before any other callback learns that training begins."""
         refuse_keras_backend("KeepStep callback")
-        executions = int(tf.convert_to_tensor(getattr(self.model, "steps_per_execution", 1)))  # a variable in tf_keras
+        # A variable in tf_keras.
+        executions = int(tf.convert_to_tensor(getattr(self.model, "steps_per_execution", 1)))
         if executions != 1:
             raise StateError(f"steps_per_execution is {executions}, but KeepStep counts every step. Set it to 1 in model.compile")
-        run, fresh = self._run, self.begins_stage(self.model)
+        run = self._run
+        fresh = self.begins_stage(self.model)
         source = self._input.find_batches() if self._input and not self.is_automatic else None
         if fresh:
             run._session.end_stage()
@@ -174,7 +183,9 @@ class KeepStep(legacy_keras.DualKerasCallback):
         if source is not None and not legacy_keras.is_layer(self.model):
             fetch_in_graph(self.model)
         past = _fits_of(run).finished
-        self._earlier_fits, self.skipped, self._saved = len(past), False, None
+        self._earlier_fits = len(past)
+        self.skipped = False
+        self._saved = None
         if run.should_stop:  # during an earlier fit
             self._skip()
             return
@@ -189,7 +200,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
     def _load(self, saved: dict[str, Any]) -> None:
         """Take over this fit's part of the saved state. Release 0.2 saved no positions and no seed."""
-        fits, first = _fits_of(self._run), self._position.first_epoch
+        fits = _fits_of(self._run)
+        first = self._position.first_epoch
         fits.seed = saved.get("seed", fits.seed)
         if len(saved["past"]) > self._earlier_fits:  # this fit had finished before the restart
             self._position = FitPosition(*saved["ends"][self._earlier_fits]) if "ends" in saved else FitPosition(first, first + 1)
@@ -230,7 +242,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
     def _prepare_input(self, data: FitInput) -> None:
         """Bring the data to the start of the saved epoch. A skipped fit needs that too, because the next one may use its dataset."""
-        position, epochs = self._position, self.params["epochs"]
+        position = self._position
+        epochs = self.params["epochs"]
         first = position.first_epoch
         is_over = self._first_epoch is not None and self._first_epoch >= epochs
         end = min(position.epoch, epochs)
@@ -252,7 +265,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
                 text = _SLOW_REPLAY.format(limit=limit_s)
                 self._run._session.warn(EventReason.STATE_CHANGED, text, text)
 
-        limit_s = REPLAY_LIMIT_S if self._run.world_size == 1 else math.inf  # workers must read in step
+        # Workers must read in step.
+        limit_s = REPLAY_LIMIT_S if self._run.world_size == 1 else math.inf
         replay = EpochReplay(arrive, self._awaits_variables(), data, end, limit_s)
         self._start_replay(replay)
 
@@ -277,7 +291,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
             legacy_keras.start_at_epoch(self.model, self._first_epoch)
             self.model.history = self._history  # ``fit`` returns it, even if no epoch is left
         elif self._first_epoch is not None:
-            # Keras reads this after the callbacks ran. BackupAndRestore sets it too; the last callback wins.
+            # Keras reads this after the callbacks ran. BackupAndRestore sets it too; the last
+            # callback wins.
             self.model._initial_epoch = self._first_epoch
 
     def _skip(self) -> None:
@@ -301,8 +316,10 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         self.model._initial_epoch = None
-        self._position.epoch, self._position.batch = epoch, 0
-        saved, self._saved = self._saved, None
+        self._position.epoch = epoch
+        self._position.batch = 0
+        saved = self._saved
+        self._saved = None
         if saved is None or not saved["batch"]:
             return
         if self._data is not None:
@@ -317,7 +334,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
         self._restore_metrics(saved["metrics"], self._data)
 
     def _restore_metrics(self, values: list[list[Any]], data: Batches | None) -> None:
-        if data is not None and len(self._metric_variables()) < len(values):  # Keras creates some in the first step
+        # Keras creates some in the first step.
+        if data is not None and len(self._metric_variables()) < len(values):
             if legacy_keras.is_layer(self.model):
                 legacy_keras.call_after_tracing(self.model, lambda: assign_variables(self._metric_variables(), values))
                 return
@@ -338,8 +356,9 @@ class KeepStep(legacy_keras.DualKerasCallback):
             self._last_batch_logs = dict(logs or {})
             self._ending.enter_context(self._run.phase("eval"))
             if self._data is not None and not self.model.stop_training:
-                # Stop before Keras asks for one batch too many. That would draw random numbers, and after a restart in the middle of an
-                # epoch Keras would take the length of the rest for the length of every epoch.
+                # Stop before Keras asks for one batch too many. That would draw random numbers, and
+                # after a restart in the middle of an epoch Keras would take the length of the rest
+                # for the length of every epoch.
                 self.model.stop_training = _END_OF_EPOCH
             return
         self._run.step(**self._batch_metrics(logs))
@@ -374,7 +393,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
         position.epoch, position.batch, self._logs = epoch + 1, 0, _pick_numbers(logs)
         if self._last_batch_logs is None:
             return
-        metrics, self._last_batch_logs = self._batch_metrics(self._last_batch_logs) | self._logs, None
+        metrics = self._batch_metrics(self._last_batch_logs) | self._logs
+        self._last_batch_logs = None
         self._ending.close()
         self._run.step(**metrics)
         if self._run.should_stop:

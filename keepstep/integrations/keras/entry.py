@@ -29,7 +29,8 @@ from keepstep.state.arrays import isinstance_by_name
 
 _ADD_CALLBACK = "Call keepstep.start(), use run.strategy, and add the callback keepstep.keras.KeepStep"
 _TESTED_VERSION = "Use TensorFlow from 2.18 with Keras from 3.5"
-_is_fitting = ContextVar("is_fitting", default=False)  # a fit inside a callback belongs to the step of the outer one
+# A fit inside a callback belongs to the step of the outer one.
+_is_fitting = ContextVar("is_fitting", default=False)
 _backed_up = partial(ProtectionReport, ProtectionLevel.OWN_CHECKPOINTS)
 _unprotected = partial(ProtectionReport, ProtectionLevel.NONE)
 
@@ -58,7 +59,8 @@ def _fit(package: Any, fit: Any, model: Any, /, *args: Any, **options: Any) -> A
 
 
 def _protect(call: FitCall) -> Any:
-    if ours := [callback for callback in call.callbacks if isinstance_by_name(callback, "keepstep.integrations.keras.callback.KeepStep")]:
+    ours = [callback for callback in call.callbacks if isinstance_by_name(callback, "keepstep.integrations.keras.callback.KeepStep")]
+    if ours:
         obstacle = _find_model_obstacle(call)
         return ours[0].run_fit(call) if obstacle is None else ours[0].fit_without_snapshots(call, obstacle)
     if not os.environ.get("KEEPSTEP_SHM") or os.environ.get(CALLBACKS_VARIABLE) == "0" or is_left_to_script(is_keras=True):
@@ -68,10 +70,12 @@ def _protect(call: FitCall) -> Any:
             undo.enter_context(FIT.wrap(callback, on_train_begin=tolerate_torn_backup))
         if step_aside_in_thread():
             return call.run()
-        if obstacle := _find_process_obstacle(call):
+        obstacle = _find_process_obstacle(call)
+        if obstacle:
             step_down(_backed_up(obstacle.reason, obstacle.remedy) if call.callbacks_of("BackupAndRestore") else obstacle)
             return call.run()
-        if obstacle := _find_model_obstacle(call) or _find_state_obstacle(call):
+        obstacle = _find_model_obstacle(call) or _find_state_obstacle(call)
+        if obstacle:
             return fit_with_backups(call, obstacle)
         if not claim_for_trainer(read_environment()):
             return fit_with_backups(call, _backed_up(RIVAL.reason, RIVAL.remedy))
@@ -92,14 +96,16 @@ def _find_process_obstacle(call: FitCall) -> ProtectionReport | None:
 
 def _find_model_obstacle(call: FitCall) -> ProtectionReport | None:
     """Return why the callback ``KeepStep`` cannot follow this fit."""
-    if (backend := call.package.backend.backend()) != "tensorflow":
+    backend = call.package.backend.backend()
+    if backend != "tensorflow":
         return _backed_up(f"KeepStep cannot take snapshots of Keras on the {backend} backend", "Set KERAS_BACKEND to tensorflow")
     try:
         (LEGACY_RESUME if call.package.__name__ == "tf_keras" else RESUME).check(Model=call.model)
     except PatchMismatch as mismatch:
         return _backed_up(f"KeepStep cannot take snapshots, because {mismatch}", _TESTED_VERSION)
     executions = getattr(call.model, "steps_per_execution", None)
-    if executions is not None and sys.modules["tensorflow"].convert_to_tensor(executions) != 1:  # a variable in tf_keras
+    # A variable in tf_keras.
+    if executions is not None and sys.modules["tensorflow"].convert_to_tensor(executions) != 1:
         return _backed_up("This fit runs several steps at once", "Set steps_per_execution to 1 in model.compile")
     return None
 

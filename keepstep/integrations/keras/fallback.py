@@ -35,7 +35,8 @@ from keepstep.state.tree import StateError
 MAX_FITS = 20  # each one leaves its last weights behind
 KEPT_BACKUPS = 2
 TIME_SHARE = 0.05  # that backups may take, unless the job sets checkpoint.snapshot_every_steps
-_WEIGHTS, _PROGRESS = "model.weights.h5", "progress.json"
+_WEIGHTS = "model.weights.h5"
+_PROGRESS = "progress.json"
 _INEXACT = "A restart resumes after a saved epoch, but the order of the data, random numbers and most callbacks start over"
 _fits: Counter[str] = Counter()  # by place in the script
 
@@ -82,7 +83,8 @@ class _FitBackups:
     """Each backup is a numbered folder, which gets its name only when it is complete."""
 
     def __init__(self, call: FitCall, folder: Path) -> None:
-        self._call, self._folder = call, folder
+        self._call = call
+        self._folder = folder
         self._writer = [os.environ.get(f"KEEPSTEP_{name}") for name in ("JOB_ID", "ATTEMPT", "GENERATION")]
         self._logs: list[tuple[int, dict[str, Any]]] = []  # of each finished epoch
         self._due_at = 0.0
@@ -111,9 +113,12 @@ class _FitBackups:
 
     def _pass_other_trials(self) -> None:
         """Take the first folder that has no backup with other hyperparameters."""
-        first, number, names = self._folder, 0, []
+        first = self._folder
+        number = 0
+        names = []
         while differences := self._compare_newest():
-            number, names = number + 1, differences
+            number = number + 1
+            names = differences
             self._folder = first.with_name(f"{first.name}.{number}")
         if names and is_restart() and not self._folder.exists():
             _warn_started_over(OTHER_TRIAL.format(label=find_caller().label, names=", ".join(names)))
@@ -147,7 +152,8 @@ class _FitBackups:
         return False
 
     def _load(self, backup: Path) -> bool:
-        call, progress = self._call, json.loads((backup / _PROGRESS).read_text())
+        call = self._call
+        progress = json.loads((backup / _PROGRESS).read_text())
         if progress["writer"] == self._writer:  # not a restart: the job runs the same command twice
             return False
         note_own_resume()
@@ -171,13 +177,15 @@ class _FitBackups:
         begun = time.monotonic()
         try:
             self._write(is_finished)
-        except Exception as error:  # the script has not asked for backups, so it must not fail because of them
+        except Exception as error:
+            # The script has not asked for backups, so it must not fail because of them.
             level = ProtectionLevel.OWN_CHECKPOINTS if self._list_backups() else ProtectionLevel.NONE
             step_down(ProtectionReport(level, f"A backup of this fit failed: {error!r}", "Check the storage, and try model.save_weights"))
         self._due_at = begun + (time.monotonic() - begun) / TIME_SHARE
 
     def _write(self, is_finished: bool) -> None:
-        draft, older = self._folder / "draft", self._list_backups()
+        draft = self._folder / "draft"
+        older = self._list_backups()
         draft.mkdir(parents=True, exist_ok=True)
         self._call.model.save_weights(str(draft / _WEIGHTS))
         best = [saver.best for saver in self._call.callbacks_of("ModelCheckpoint")]

@@ -20,9 +20,11 @@ MAX_ARRAY_BYTES = 64 * 2**20  # the graph holds a copy of the pipeline's arrays
 # With these, a step would not train the batch at the saved position.
 _REFUSED = {"RepeatDataset": ".repeat()", "CacheDataset": ".cache()", "ShuffleDataset": ".shuffle()"}
 _RANDOM = ("ShuffleDataset", "RandomDataset")  # the start of the names of classes and operations
-_OPAQUE = ("Parallel", "Interleave", "FlatMap")  # only the graph shows whether these keep their order
+# Only the graph shows whether these keep their order.
+_OPAQUE = ("Parallel", "Interleave", "FlatMap")
 _DEFAULT_SEED = 87654321  # what TensorFlow reports if the script has set none
-_SEEDS_ARRAYS = tuple(map(int, keras.__version__.split(".")[:2])) >= (3, 16)  # Keras then has a fixed seed of its own
+# Keras then has a fixed seed of its own.
+_SEEDS_ARRAYS = tuple(map(int, keras.__version__.split(".")[:2])) >= (3, 16)
 _UNSEEDED = (
     "This fit shuffles its data, but TensorFlow has no global seed. So a restart may repeat some samples of the epoch, and leave out "
     "others. Call keras.utils.set_random_seed before you create the data"
@@ -85,7 +87,8 @@ class FitInput:
 
     def _read_opaque_nodes(self) -> Iterator[Any]:
         for dataset, (*later, kind) in self._datasets:
-            if kind.startswith(_OPAQUE) and not any(name.startswith(_OPAQUE) for name in later):  # a graph includes its inputs
+            # A graph includes its inputs.
+            if kind.startswith(_OPAQUE) and not any(name.startswith(_OPAQUE) for name in later):
                 yield from read_nodes(dataset, [source for source, path in _walk(dataset) if path[-1].startswith("Tensor")])
 
     def control_shuffle(self) -> ExitStack:
@@ -96,7 +99,8 @@ class FitInput:
         def shuffle(indices: Any) -> Any:
             undo.close()
             with tf.init_scope(), tf.device("/cpu:0"):
-                self._seed = ResourceVariable([0, 0], dtype=tf.int64, trainable=False)  # a strategy would mirror a tf.Variable
+                # A strategy would mirror a tf.Variable.
+                self._seed = ResourceVariable([0, 0], dtype=tf.int64, trainable=False)
             return tf.random.experimental.stateless_shuffle(indices, self._seed.assign_add([0, 1]))
 
         undo = ARRAY_ORDER.replace(self._random, shuffle=tf.autograph.experimental.do_not_convert(shuffle))
@@ -142,7 +146,8 @@ class _GraphStep:
         self._graph = tf.function(one_step_on_iterator, autograph=False, reduce_retracing=True)
 
     def __call__(self, iterator: Any) -> Any:
-        is_dataset = isinstance(iterator, (tf.data.Iterator, tf.distribute.DistributedIterator))  # not so in ``train_on_batch``
+        # Not so in ``train_on_batch``.
+        is_dataset = isinstance(iterator, (tf.data.Iterator, tf.distribute.DistributedIterator))
         return self._graph(iterator) if is_dataset else self._train(iterator)
 
 

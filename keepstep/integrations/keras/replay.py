@@ -33,7 +33,8 @@ class ReplayCallback(DualKerasCallback):
 
     def __init__(self, arrive: Callable[[], None], creates_variables: bool) -> None:
         super().__init__()
-        self._arrive, self._creates_variables = arrive, creates_variables
+        self._arrive = arrive
+        self._creates_variables = creates_variables
         self.undo = ExitStack()
         self._logs: Any = {}
 
@@ -45,7 +46,8 @@ class ReplayCallback(DualKerasCallback):
 
     def _step(self, iterator: Any) -> Any:
         PROGRESS.show()
-        if self._creates_variables:  # only a real step creates them all; the restore that follows discards its update
+        # Only a real step creates them all; the restore that follows discards its update.
+        if self._creates_variables:
             self._creates_variables = False
             get_fetch_timer().batch_begins(self.model)
             self._logs = self._train(iterator)
@@ -79,7 +81,8 @@ class EpochReplay(ReplayCallback):
 
     def __init__(self, arrive: Callable[[], None], creates_variables: bool, data: FitInput, position: FitPosition, limit_s: float) -> None:
         super().__init__(arrive, creates_variables)
-        self._data, self._position = data, position
+        self._data = data
+        self._position = position
         self._deadline = time.monotonic() + limit_s
         self.has_given_up = False
 

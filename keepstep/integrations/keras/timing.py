@@ -45,7 +45,8 @@ class FetchTimer:
             DATA_TIMING.check(Iterator=kind)
             DATA_TIMING.wrap(kind, __next__=self._fetch, get_next=self._fetch, get_next_as_optional=self._fetch)
         with tf.device("/cpu:0"):
-            self._total = ResourceVariable(0.0, dtype=tf.float64, trainable=False)  # a strategy would mirror a tf.Variable
+            # A strategy would mirror a tf.Variable.
+            self._total = ResourceVariable(0.0, dtype=tf.float64, trainable=False)
 
     def _fetch(self, get_next: Any, /, *args: Any, **options: Any) -> Any:
         fetch = partial(get_next, *args, **options)
@@ -85,8 +86,10 @@ class FetchTimer:
         """Pass the waits on to the stopwatch. What does not fit into this step follows with the next ones."""
         self._armed, now = False, perf_counter()
         if self._total is not None and now - self._read_at >= READ_S:
-            self._known, self._read_at = float(self._total.numpy()), now
-        if (seconds := min(self._known - self._counted, now - self._begun)) > 0:
+            self._known = float(self._total.numpy())
+            self._read_at = now
+        seconds = min(self._known - self._counted, now - self._begun)
+        if seconds > 0:
             self._counted += seconds
             STOPWATCH.add(DATA_WAIT, seconds)
 

@@ -17,7 +17,9 @@ class CallbackState:
     """Saves one callback. ``load`` runs before the model and the optimizers are restored, so it may change their values."""
 
     def __init__(self, trainer: Any, callback: Any) -> None:
-        self.trainer, self.module, self.callback = trainer, trainer.lightning_module, callback
+        self.trainer = trainer
+        self.module = trainer.lightning_module
+        self.callback = callback
 
     def save(self) -> dict[str, Any]:
         raise NotImplementedError
@@ -51,18 +53,22 @@ class StochasticAveragingState(CallbackState):
 
     def save(self) -> dict[str, Any]:
         own = self.callback.state_dict()
-        if scheduler := own["scheduler_state"]:  # older versions of torch put a function there
+        scheduler = own["scheduler_state"]
+        if scheduler:  # older versions of torch put a function there
             own["scheduler_state"] = {name: value for name, value in scheduler.items() if not callable(value)}
         gradients = {}
-        if self.trainer.current_epoch == self.callback.swa_end + 1 < self.trainer.max_epochs:  # the added epoch applies them again
+        # The added epoch applies them again.
+        if self.trainer.current_epoch == self.callback.swa_end + 1 < self.trainer.max_epochs:
             gradients = {name: param.grad for name, param in self.module.named_parameters() if param.grad is not None}
         return {"own": own, "gradients": gradients}
 
     def load(self, state: dict[str, Any]) -> None:
-        own, added_epoch = state["own"], self.callback.swa_end + 1
+        own = state["own"]
+        added_epoch = self.callback.swa_end + 1
         self.callback.load_state_dict(own)
         if own["scheduler_state"] is not None:
-            self._start_epoch(own["latest_update_epoch"])  # it swaps the scheduler, and averages no epoch twice
+            # It swaps the scheduler, and averages no epoch twice.
+            self._start_epoch(own["latest_update_epoch"])
         if self.trainer.current_epoch > added_epoch > 0:
             self._start_epoch(added_epoch)  # on_train_end undoes this
             callback_class(self.callback, "StochasticWeightAveraging").on_train_epoch_end(self.callback, self.trainer)
@@ -83,7 +89,8 @@ class FinetuningState(CallbackState):
 
     def __init__(self, trainer: Any, callback: Any) -> None:
         super().__init__(trainer, callback)
-        # DDP never averages the gradients of layers that were frozen at first. This makes snapshots keep each rank's own copy.
+        # DDP never averages the gradients of layers that were frozen at first. This makes snapshots
+        # keep each rank's own copy.
         for ddp in find_ddp_modules({"model": trainer.model}).values():
             ddp.parameters_to_ignore.update(name for name, param in ddp.module.named_parameters() if not param.requires_grad)
 
@@ -94,18 +101,21 @@ class FinetuningState(CallbackState):
 
     def load(self, state: dict[str, Any]) -> None:
         self.callback.load_state_dict(state["own"])
-        callback_class(self.callback, "BaseFinetuning").on_fit_start(self.callback, self.trainer, self.module)  # it adds the groups
+        # It adds the groups.
+        callback_class(self.callback, "BaseFinetuning").on_fit_start(self.callback, self.trainer, self.module)
         params = dict(self.module.named_parameters())
         for optimizer, groups in zip(self.trainer.optimizers, state["groups"], strict=True):
             for group, names in zip(optimizer.param_groups, groups, strict=True):
-                group["params"] = [params[name] for name in names]  # Lightning misses those that joined an existing group
+                # Lightning misses those that joined an existing group.
+                group["params"] = [params[name] for name in names]
 
     def repeating_epoch_start(self) -> AbstractContextManager[Any]:
         return UNFREEZING.replace(self.callback, on_train_epoch_start=lambda *_: None)
 
 
 _STATES = {
-    "BaseFinetuning": FinetuningState,  # first, because the scheduler for averaging needs all parameter groups
+    # First, because the scheduler for averaging needs all parameter groups.
+    "BaseFinetuning": FinetuningState,
     "StochasticWeightAveraging": StochasticAveragingState,
     "WeightAveraging": WeightAveragingState,
 }

@@ -27,7 +27,8 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
     """``Trainer(callbacks=[KeepStep()])``. ``parts`` are further objects to save, as in ``run.restore``. Does nothing outside a job."""
 
     def __init__(self, **parts: Any) -> None:
-        KeepStep.__bases__ = callback_bases()  # the script may have imported Lightning's other name meanwhile
+        # The script may have imported Lightning's other name meanwhile.
+        KeepStep.__bases__ = callback_bases()
         self._parts = parts
         self._fit: SnapshotFit | None = None
         self._fallback: CheckpointFit | None = None
@@ -60,7 +61,8 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
 
     def on_train_start(self, *_: Any) -> None:
         if self._fallback is not None and self._fit is None and not self._is_scripts_own():
-            self._fallback.announce()  # the Tuner's searches never get here, so they do not lower the job's protection
+            # The Tuner's searches never get here, so they do not lower the job's protection.
+            self._fallback.announce()
 
     def on_train_batch_start(self, *_: Any) -> None:
         if self._fallback is not None:

@@ -13,13 +13,15 @@ def is_intact(path: Path, ranks: int) -> bool:
         return is_zipfile(path)
     if not all(map(is_zipfile, path.rglob("*.pt"))):
         return False
-    if (tag := path / "latest").exists():  # DeepSpeed writes it last. Without ZeRO, it has no file per rank
+    tag = path / "latest"
+    if tag.exists():  # DeepSpeed writes it last. Without ZeRO, it has no file per rank
         return tag.stat().st_size > 0 and not 0 < len(list(path.glob("*/*_optim_states.pt"))) < ranks
     return (path / "meta.pt").exists() and _has_all_shards(path)
 
 
 def _has_all_shards(path: Path) -> bool:
-    from torch.distributed.checkpoint import FileSystemReader  # the fallback must also load with a torch that lacks it
+    # The fallback must also load with a torch that lacks it.
+    from torch.distributed.checkpoint import FileSystemReader
 
     try:
         pieces = FileSystemReader(path).read_metadata().storage_data.values()

@@ -29,7 +29,8 @@ def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) ->
         return fit(trainer, *args, **options)
     if _fitting:  # a fit inside another one is part of that one's step
         return fit(trainer, *args, **options)
-    trainer.callbacks = ensure_one_callback(KeepStep, trainer.callbacks)  # Lightning replaces it if configure_callbacks returns one
+    # Lightning replaces it if configure_callbacks returns one.
+    trainer.callbacks = ensure_one_callback(KeepStep, trainer.callbacks)
     note_trainer_caller(fit.__module__)
     _fitting.append(trainer)
     try:

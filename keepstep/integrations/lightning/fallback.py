@@ -52,7 +52,8 @@ class CheckpointFit:
         self._recent: list[WrittenCheckpoint] = []  # since the last batch began
         self._reads = 0  # of checkpoints, by Lightning
         self._is_announced = False
-        self._obstacle: tuple[str, str] | None = None  # why a restart would start over, and the remedy
+        # Why a restart would start over, and the remedy.
+        self._obstacle: tuple[str, str] | None = None
         if is_restart():
             self._take_over_again()
 
@@ -67,7 +68,8 @@ class CheckpointFit:
         else:
             return
         if newest:
-            self._resumed, self._obstacle = newest, None
+            self._resumed = newest
+            self._obstacle = None
             note_own_resume()
             self._patches.wrap(OWN_RESUME, self._trainer._checkpoint_connector, resume_start=partial(self._read_checkpoint, newest))
         elif written:
@@ -107,7 +109,8 @@ class CheckpointFit:
         counting = sys.modules.get("keepstep.frameworks.pytorch.monitoring.step_counter")
         with counting.pause_counting() if counting else nullcontext():
             search(*args)
-        if self._resumed and self._reads > 1:  # the finder's checkpoint has displaced ours, so Lightning would begin at epoch 0
+        # The finder's checkpoint has displaced ours, so Lightning would begin at epoch 0.
+        if self._resumed and self._reads > 1:
             self._reads = 0
             self._trainer._checkpoint_connector.restore(self._resumed.path)
 
@@ -132,10 +135,12 @@ class CheckpointFit:
             read(path, *args, **options)
             return
         for callback in self._trainer.checkpoint_callbacks:
-            if callback.state_key in checkpoint.folders:  # in a new folder, it would forget its best model
+            # In a new folder, it would forget its best model.
+            if callback.state_key in checkpoint.folders:
                 callback.dirpath = checkpoint.folders[callback.state_key]
         rewind_logs(self._trainer, checkpoint.logs)
-        trusted = {"weights_only": False} if "weights_only" in signature(read).parameters else {}  # hyperparameters may be any object
+        # Hyperparameters may be any object.
+        trusted = {"weights_only": False} if "weights_only" in signature(read).parameters else {}
         read(checkpoint.path, **trusted)
 
     def _write_checkpoint(self, write: Any, checkpoint: dict[str, Any], filepath: Any, *args: Any, **options: Any) -> None:

@@ -8,12 +8,14 @@ from importlib import import_module
 from typing import Any
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
-FINDERS = ("LearningRateFinder", "BatchSizeFinder")  # these callbacks run the training loop for a search, and then undo it
+# These callbacks run the training loop for a search, and then undo it.
+FINDERS = ("LearningRateFinder", "BatchSizeFinder")
 
 
 def callback_bases() -> tuple[type, ...]:
     """Return the class ``Callback`` of each imported package. If there is none yet, import those that work."""
-    bases, errors = [], []
+    bases = []
+    errors = []
     for name in [name for name in PACKAGES if sys.modules.get(name)] or PACKAGES:
         try:
             bases.append(import_module(name).Callback)

@@ -32,12 +32,14 @@ from keepstep.state.model_files import GONE, SOURCES, FolderRelocation, copy_nam
 from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import is_torch_tensor
 
-_MODEL_PATHS = ("best_model_path", "kth_best_model_path", "last_model_path")  # in the state of a ModelCheckpoint
+# In the state of a ModelCheckpoint.
+_MODEL_PATHS = ("best_model_path", "kth_best_model_path", "last_model_path")
 
 
 def _confine_checkpoint(callback: Any, name: str) -> str:
     """Return the path of a checkpoint in the folder of a ModelCheckpoint, whatever ``name`` is. Lightning loads and deletes that file."""
-    inside = os.path.normpath(f"/{name}").lstrip("/").replace("::", "_")  # fsspec would read a chain of URLs
+    # fsspec would read a chain of URLs.
+    inside = os.path.normpath(f"/{name}").lstrip("/").replace("::", "_")
     return f"{callback.dirpath}/{inside.removesuffix(callback.FILE_EXTENSION)}{callback.FILE_EXTENSION}"
 
 
@@ -51,20 +53,27 @@ class SnapshotFit(TrainerStage):
     ) -> None:
         FIT_LOOP.check(Trainer=trainer, fit_loop=trainer.fit_loop, epoch_loop=trainer.fit_loop.epoch_loop)
         WORKER_SEEDS.check(DataLoader=DataLoader)
-        self.trainer, self.loop, self.epoch_loop = trainer, trainer.fit_loop, trainer.fit_loop.epoch_loop
+        self.trainer = trainer
+        self.loop = trainer.fit_loop
+        self.epoch_loop = trainer.fit_loop.epoch_loop
         module = trainer.lightning_module
         unsupported = {name: self._has_callback(name) for name in FINDERS}
         unsupported["training_step(dataloader_iter)"] = "dataloader_iter" in signature(module.training_step).parameters
         remedy = "Pass devices=<processes_per_node>, num_nodes=<nodes> and strategy='ddp'"
         super().__init__(trainer.world_size, remedy, unsupported, None if parts else fallback.step_down)
-        self._parts, self._patches, self._fallback, self._is_scripts_own = parts, patches, fallback, is_scripts_own
+        self._parts = parts
+        self._patches = patches
+        self._fallback = fallback
+        self._is_scripts_own = is_scripts_own
         self._hyperparameters = fallback.step_down.hyperparameters
         expect_training(self._hyperparameters)
         self._is_saving = self._has_checkpoint = False
         self._fetcher: Any = None
         self._batches: Iterator[Any] = iter(())
-        self._lost: dict[str, Any] = {}  # checkpoints that were missing at the restart, with their callbacks
-        self._midway = self.done = False  # this epoch began before the restart; its last batch was fetched
+        # Checkpoints that were missing at the restart, with their callbacks.
+        self._lost: dict[str, Any] = {}
+        # This epoch began before the restart; its last batch was fetched.
+        self._midway = self.done = False
         self._callback_states: dict[str, CallbackState] = {}
         self._configured: list[Any] = []  # the schedulers from configure_optimizers
         self._start_epoch = self.loop.on_advance_start  # without our wrapper
@@ -73,11 +82,13 @@ class SnapshotFit(TrainerStage):
             self.warn("the loaders of reload_dataloaders_every_n_epochs", "Build them from the number of the epoch alone")
 
     def _wrap_loops(self) -> None:
-        trainer, wrap = self.trainer, partial(self._patches.wrap, FIT_LOOP)
+        trainer = self.trainer
+        wrap = partial(self._patches.wrap, FIT_LOOP)
         wrap(self.loop, run=self._run, setup_data=self._setup_data, on_run_start=self._begin)
         wrap(self.loop, on_advance_start=self._call_epoch_hooks, on_advance_end=self._end_epoch, on_run_end=self._end)
         wrap(self.epoch_loop, reset=self._unless_midway, on_run_start=self._begin_epoch, advance=self._advance)
-        wrap(trainer._signal_connector, register_signal_handlers=lambda _: None)  # they would stop the ranks at different steps
+        # They would stop the ranks at different steps.
+        wrap(trainer._signal_connector, register_signal_handlers=lambda _: None)
         wrap(self.epoch_loop.val_loop, run=self.validate)
         for loop in (trainer.validate_loop, trainer.test_loop, trainer.predict_loop):
             wrap(loop, run=partial(self.in_phase, "eval"))
@@ -102,7 +113,8 @@ class SnapshotFit(TrainerStage):
         """Whether the job may have written this checkpoint itself, and the script's hooks get nothing from it."""
         trainer = self.trainer
         folders = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
-        folders += [logger.root_dir for logger in trainer.loggers]  # it has the versions from before the restart
+        # It has the versions from before the restart.
+        folders += [logger.root_dir for logger in trainer.loggers]
         hooks = [owner.on_load_checkpoint for owner in (trainer.lightning_module, *trainer.callbacks)]
         hooks += [trainer.datamodule.load_state_dict] if trainer.datamodule is not None else []
         is_read = not all(hook.__module__.startswith(("lightning.", "pytorch_lightning.")) for hook in hooks)
@@ -142,12 +154,15 @@ class SnapshotFit(TrainerStage):
             self._patches.close()
             self._patches.wrap(FIT_LOOP, self.epoch_loop, on_run_start=self._start_idle_loaders)
             return
-        trainer, found = self.trainer, self._find_parts()
+        trainer = self.trainer
+        found = self._find_parts()
         if trainer.datamodule is not None and trainer.datamodule.state_dict():
             self.warn("what loaders copy from the data module's state", "They are built before it is restored. Use a fixed seed for them")
         self.track_attributes(found | self._parts)
-        self._callback_states, self._is_saving = find_callback_states(trainer), True
-        if not self._has_checkpoint:  # else the optimizers have its values, or the saved state has already displaced it
+        self._callback_states = find_callback_states(trainer)
+        self._is_saving = True
+        # Else the optimizers have its values, or the saved state has already displaced it.
+        if not self._has_checkpoint:
             expect_training(add_lightning_setup(self._hyperparameters, trainer))
         self.restore(self._save, self._load, **found, **self._parts)
         if self._is_saving:
@@ -171,7 +186,8 @@ class SnapshotFit(TrainerStage):
         if not self._callback_states:
             call()
             return
-        session, trainer = self.run._session, self.trainer
+        session = self.run._session
+        trainer = self.trainer
         session.snapshots.background.before_change()  # averaging may replace the weights
         forms = list(map(optimizer_structure, trainer.optimizers))
         call()
@@ -186,7 +202,8 @@ class SnapshotFit(TrainerStage):
             method()
 
     def _begin_epoch(self, _: Any, fetcher: Any) -> None:
-        self._midway, self._fetcher = False, fetcher
+        self._midway = False
+        self._fetcher = fetcher
         self._batches = self.data.batches(fetcher, fetcher.combined_loader.flattened, self.trainer.current_epoch)
 
     def _advance(self, advance: Any, fetcher: Any) -> None:
@@ -201,13 +218,15 @@ class SnapshotFit(TrainerStage):
     def end_batch(self, outputs: Any) -> None:
         if not self._is_saving:
             return
-        trainer, progress = self.trainer, self.epoch_loop.batch_progress
+        trainer = self.trainer
+        progress = self.epoch_loop.batch_progress
         if is_engine(trainer.model):  # DeepSpeed's windows go on across the end of an epoch
             self.updated = not has_open_window(trainer.model)
         else:
             ends_window = progress.is_last_batch and not trainer.strategy.handles_gradient_accumulation
             self.updated = ends_window or progress.current.ready % trainer.accumulate_grad_batches == 0
-        if trainer.accumulate_grad_batches >= self.loop.max_batches:  # the whole epoch is one step, as at the end of averaging
+        # The whole epoch is one step, as at the end of averaging.
+        if trainer.accumulate_grad_batches >= self.loop.max_batches:
             PROGRESS.show()
         if outputs and outputs.get("loss") is not None:  # Lightning has divided it
             self.losses.append(outputs["loss"].detach().mean() * trainer.accumulate_grad_batches)
@@ -228,12 +247,14 @@ class SnapshotFit(TrainerStage):
             "epochs": self.loop.epoch_progress.state_dict(),
             "batches": self.epoch_loop.state_dict(),
             "midway": self.data.taken > 0,
-            "restarting": [self.loop.restarting, self.loop._restart_stage],  # in the first epoch after ckpt_path
+            # In the first epoch after ckpt_path.
+            "restarting": [self.loop.restarting, self.loop._restart_stage],
             "stopped": bool(self.trainer.should_stop),
             "callbacks": self._save_callbacks(),
             "location": current_folders(),
             "metrics": dict(self.trainer.callback_metrics),
-            "averaged": [result.meta.name for result in logged if result.meta.on_epoch and result.is_tensor],  # we save torchmetrics
+            # We save torchmetrics.
+            "averaged": [result.meta.name for result in logged if result.meta.on_epoch and result.is_tensor],
         }
 
     def _save_callbacks(self) -> dict[str, Any]:
@@ -259,7 +280,8 @@ class SnapshotFit(TrainerStage):
             self._repeat_epoch_start(state)
         self._midway, trainer.should_stop = state["midway"], state["stopped"]
         for callback in self._plain_callbacks():
-            if saved := state["callbacks"].get(callback.state_key):
+            saved = state["callbacks"].get(callback.state_key)
+            if saved:
                 if callback in trainer.checkpoint_callbacks and getattr(callback, "dirpath", None) and "best_model_path" in saved:
                     saved = self._find_checkpoints(callback, saved, FolderRelocation(state["location"]))
                 callback.load_state_dict(saved)
@@ -281,14 +303,16 @@ class SnapshotFit(TrainerStage):
                 stack.enter_context(callback_state.repeating_epoch_start())
             self._start_epoch()
         self.loop.epoch_progress.load_state_dict(state["epochs"])
-        if names := ", ".join(state["averaged"]):
+        names = ", ".join(state["averaged"])
+        if names:
             self.warn(f"this epoch's average of {names}", "This matters only if a scheduler or a callback monitors it")
 
     def _find_checkpoints(self, callback: Any, saved: dict[str, Any], move: FolderRelocation) -> dict[str, Any]:
         """Return the state of a ModelCheckpoint for its present folder. Lightning would forget the best model if that is a new one."""
         old = str(saved.get("dirpath"))
         is_same_folder = not SOURCES.is_foreign and not move and os.path.isdir(old)
-        if self.trainer.strategy.broadcast(is_same_folder):  # other nodes may not see rank 0's folder
+        # Other nodes may not see rank 0's folder.
+        if self.trainer.strategy.broadcast(is_same_folder):
             callback.dirpath = old  # the logger has begun a new version
 
         def relocated(path: Any, is_model: bool) -> Any:
@@ -308,7 +332,8 @@ class SnapshotFit(TrainerStage):
         best = {relocated(path, True): score for path, score in saved.get("best_k_models", {}).items()}
         found = {key: relocated(value, key in _MODEL_PATHS) for key, value in saved.items()}
         found |= {"dirpath": callback.dirpath, "best_k_models": best}
-        # If others have replaced it, the steps that are about to be repeated will write those again.
+        # If others have replaced it, the steps that are about to be repeated will write those
+        # again.
         if found.get("best_model_path") in self._lost and not (SOURCES.allows(old) and os.path.isdir(old) and os.listdir(old)):
             self.run._session.warn(EventReason.STATE_NOT_SAVED, found["best_model_path"], describe_loss(saved["best_model_path"]))
         return found

@@ -36,10 +36,12 @@ def stable_name(name: str, host: str) -> str:
 
 def next_run_key(*names: object) -> str | None:
     """Return the key of the run that is being opened. Return None outside a job, and in the workers of a pool: they have no order."""
-    job, processes = os.environ.get("KEEPSTEP_JOB_ID"), sys.modules.get("multiprocessing")
+    job = os.environ.get("KEEPSTEP_JOB_ID")
+    processes = sys.modules.get("multiprocessing")
     if not job or (processes and processes.parent_process()):
         return None
-    folders = "|".join([rf"/\S*{re.escape(job)}[^/]*", *map(re.escape, filter(None, [os.environ.get("TMPDIR")]))])  # they move with the job
+    # They move with the job.
+    folders = "|".join([rf"/\S*{re.escape(job)}[^/]*", *map(re.escape, filter(None, [os.environ.get("TMPDIR")]))])
     words = [stable_name(re.sub(folders, "", str(word)), socket.gethostname()) for word in (*stable_words(read_arguments()), *names)]
     text = repr([os.environ.get("KEEPSTEP_RANK"), *words])
     _opened[text] += 1

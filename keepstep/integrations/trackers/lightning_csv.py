@@ -72,12 +72,14 @@ def _rewind(writer: Any, source: str, count: int) -> None:
     if files.isfile(path):
         files.rm_file(path)
     _row_counts[writer] = len(rows)
-    writer.metrics, writer.metrics_keys = rows, []
+    writer.metrics = rows
+    writer.metrics_keys = []
     writer.save()
 
 
 def _back_up(url: str) -> None:
-    if not (rows := _read_history(url)):
+    rows = _read_history(url)
+    if not rows:
         return
     files, path = url_to_fs(url + BACKUP_SUFFIX)
     with files.open(f"{path}.new", "w", newline="") as file:

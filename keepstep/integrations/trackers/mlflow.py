@@ -10,7 +10,8 @@ from keepstep.common.tracker_flush import FLUSHERS
 from keepstep.integrations.trackers.identity import is_restart, next_run_key
 from keepstep.patches.trackers import MLFLOW_RUN
 
-TAG, CHANGED = "keepstep.run", "keepstep.changed."
+TAG = "keepstep.run"
+CHANGED = "keepstep.changed."
 _params: dict[str, dict[str, str]] = {}  # from before the restart, by run
 
 
@@ -22,7 +23,8 @@ def _create_run(
     create: Any, client: Any, experiment_id: str, start_time: Any = None, tags: Any = None, run_name: Any = None, **options: Any
 ) -> Any:
     tags = dict(tags or {})
-    if key := next_run_key("mlflow", experiment_id, run_name or tags.get("mlflow.runName")):
+    key = next_run_key("mlflow", experiment_id, run_name or tags.get("mlflow.runName"))
+    if key:
         for run in client.search_runs([experiment_id], f"tags.`{TAG}` = '{key}'", max_results=1) if is_restart() else ():
             client.update_run(run.info.run_id, status="RUNNING")
             _params[run.info.run_id] = run.data.params

@@ -26,7 +26,8 @@ def hook_writer(module: Any) -> None:
 def _create_writer(create: Any, /, *args: Any, **options: Any) -> None:
     call = inspect.signature(create).bind(*args, **options)
     given = call.arguments
-    folder, comment = given.get("log_dir") or given.get("logdir"), given.get("comment") or ""
+    folder = given.get("log_dir") or given.get("logdir")
+    comment = given.get("comment") or ""
     if not folder and (key := next_run_key("writer", comment)):
         given["log_dir"] = os.path.join("runs", key + comment)
     if "://" not in str(folder):
@@ -49,9 +50,11 @@ def hook_transformers(module: Any) -> None:
 def _choose_folder(begin: Any, callback: Any, args: Any, *others: Any, **options: Any) -> Any:
     runs = os.path.join(args.output_dir, "runs")
     if hasattr(callback, "logging_dir"):
-        owner, is_default = callback, callback.logging_dir is None
+        owner = callback
+        is_default = callback.logging_dir is None
     else:  # transformers 4 has already named a folder after the time and the node
-        owner, is_default = args, os.path.dirname(args.logging_dir) == runs and args.logging_dir.endswith(f"_{socket.gethostname()}")
+        owner = args
+        is_default = os.path.dirname(args.logging_dir) == runs and args.logging_dir.endswith(f"_{socket.gethostname()}")
     if is_default and (key := next_run_key("trainer", args.output_dir)):
         owner.logging_dir = os.path.join(runs, key)
     return begin(callback, args, *others, **options)

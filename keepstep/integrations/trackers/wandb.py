@@ -12,8 +12,10 @@ from keepstep.common.tracker_flush import FLUSHERS
 from keepstep.integrations.trackers.identity import is_restart, next_run_key
 from keepstep.patches.trackers import WANDB_CONFIG, WANDB_RUN
 
-# Seconds between W&B's writes to its file, and between its uploads. Both are 15 by default, and a killed rank loses that much.
-WRITES, UPLOADS = "x_transaction_log_flush_interval", "x_file_stream_transmit_interval"
+# Seconds between W&B's writes to its file, and between its uploads. Both are 15 by default, and a
+# killed rank loses that much.
+WRITES = "x_transaction_log_flush_interval"
+UPLOADS = "x_file_stream_transmit_interval"
 INTERVALS = {WRITES: 1, UPLOADS: 5}
 _unlocked: WeakSet[Any] = WeakSet()  # the configs of resumed runs
 
@@ -55,7 +57,8 @@ def _resume_options(options: dict[str, Any]) -> dict[str, str]:
 
     if chosen("resume") not in (None, "", "allow") or any(map(chosen, ("resume_from", "fork_from", "sweep_id", "launch"))):
         return {}
-    # A script may pass the id that it has saved, but only after a restart. Its later runs must keep their keys.
+    # A script may pass the id that it has saved, but only after a restart. Its later runs must keep
+    # their keys.
     key = next_run_key("wandb", *map(options.get, ("project", "group", "job_type", "name")))
     if key is None:
         return {}

@@ -57,13 +57,16 @@ FLAG_WITHHELD = (
 )
 OWN_STATE = "state_dict()"  # key beside the attributes
 FILES = "files()"  # key beside the owners
-SMALL = 65536  # values; a larger attribute is left to its owner's state_dict, so that snapshots do not have it twice
+# values; a larger attribute is left to its owner's state_dict, so that snapshots do not have it
+# twice.
+SMALL = 65536
 _SET_BY_KERAS = frozenset({"params", "model", "_model", "progbar"})
 
 
 def name_by_class(objects: Iterable[Any]) -> dict[str, Any]:
     """Name objects by their class, with a number from the second of a class on."""
-    named, counts = {}, Counter[str]()
+    named = {}
+    counts = Counter[str]()
     for each in objects:
         name = type(each).__qualname__
         counts[name] += 1
@@ -75,7 +78,8 @@ class _ShardedWatcher(WatchFactory):
     """Also watches the shards of models that FSDP or DeepSpeed has wrapped."""
 
     def watch_sharded(self, model: Any, depth: int) -> ValueWatch:
-        from keepstep.integrations.trainers.sharded_attributes import watch_sharded  # it imports torch
+        # It imports torch.
+        from keepstep.integrations.trainers.sharded_attributes import watch_sharded
 
         return watch_sharded(model, self, depth)
 
@@ -88,15 +92,19 @@ class AttributeTracker:
     """
 
     def __init__(self, owners: Mapping[str, Any], parts: Mapping[str, Any], warn: Callable[[EventReason, str, str], None]) -> None:
-        self.attribute_owners, self._warn = dict(owners), warn
+        self.attribute_owners = dict(owners)
+        self._warn = warn
         self._known = KnownObjects({**parts, **owners})
         self._allowlist = RestoreAllowlist(
             {package_of(type(owner)) for owner in owners.values()} - TRAINERS - KERAS - {"torch", "keepstep"}
         )
         self._owners: dict[str, FieldsWatch] = {}
-        self._flags: dict[str, set[Any]] = {}  # by path of an object: its attributes that training had set to True at the last snapshot
-        self._guards: dict[str, dict[Any, set[Any]]] = {}  # by that path and a lost attribute: the flags that were set together with it
-        self._withheld: list[tuple[FieldsWatch, str, Any, Any]] = []  # object, its path, flag, lost attribute
+        # By path of an object: its attributes that training had set to True at the last snapshot.
+        self._flags: dict[str, set[Any]] = {}
+        # By that path and a lost attribute: the flags that were set together with it.
+        self._guards: dict[str, dict[Any, set[Any]]] = {}
+        # Object, its path, flag, lost attribute.
+        self._withheld: list[tuple[FieldsWatch, str, Any, Any]] = []
         watcher = _ShardedWatcher(self._known, self._allowlist)
         for name, owner in owners.items():
             for key, each, managed in _holders(name, owner):
@@ -129,14 +137,16 @@ class AttributeTracker:
     def state_dict(self) -> dict[str, Any]:
         """Return the attributes that changed since training began, by owner. Warn about those that cannot be saved."""
         self._warn_about_withheld_flags()
-        saver, state = ValueSaver(self._known, self._allowlist), {}
+        saver = ValueSaver(self._known, self._allowlist)
+        state = {}
         for name, owner in self._owners.items():
             if name not in self._asked and owner.is_untouched():
                 continue
             unsaved: dict[str, Any] = {}
             changes = self._changes(owner, name, saver, unsaved)
             if name in self._with_state:
-                changes, unsaved = {key: node for key, node in changes.items() if _size(node) <= SMALL}, {}
+                changes = {key: node for key, node in changes.items() if _size(node) <= SMALL}
+                unsaved = {}
             if name in self._asked:
                 changes[OWN_STATE] = owner.value.state_dict()
             for path, value in unsaved.items():
@@ -146,12 +156,14 @@ class AttributeTracker:
                     self._warn(EventReason.STATE_NOT_SAVED, path, UNSAVED.format(path=path, what=_describe(value)))
             if changes:
                 state[name] = changes
-        if files := {path: path in saver.files for path in sorted(saver.files | self._files) if os.path.exists(path)}:
+        files = {path: path in saver.files for path in sorted(saver.files | self._files) if os.path.exists(path)}
+        if files:
             state[FILES] = {"location": current_folders(), "changed": {os.path.abspath(path): changed for path, changed in files.items()}}
         return state
 
     def _changes(self, parent: FieldsWatch, path: str, saver: ValueSaver, unsaved: dict[str, Any]) -> dict[Any, ValueNode]:
-        now, found = parent.fields(), {}
+        now = parent.fields()
+        found = {}
         for key in parent.watches | now:
             watch = parent.watches.get(key)
             if key not in now:
@@ -159,11 +171,13 @@ class AttributeTracker:
             elif type(watch) is not ValueWatch or now[key] is not watch.value or watch.dirty:
                 seen = len(saver.seen)
                 try:
-                    if node := self._change(watch, now[key], f"{path}.{key}", saver, unsaved):
+                    node = self._change(watch, now[key], f"{path}.{key}", saver, unsaved)
+                    if node:
                         if not parent.may_restore(key):
                             raise DisallowedValueError(now[key])
                         found[key] = node
-                except Exception as error:  # the script's objects can be anything, and must not end training
+                except Exception as error:
+                    # The script's objects can be anything, and must not end training.
                     while len(saver.seen) > seen:  # nothing may refer to the parts of this value
                         saver.seen.popitem()
                     found[key] = {"lost": True}
@@ -202,7 +216,8 @@ class AttributeTracker:
             return saver.save(value, path)
         if isinstance(watch, FieldsWatch) and watch.by_field:
             saver.seen[id(value)] = path, value
-            return {"fields": changes} if (changes := self._changes(watch, path, saver, unsaved)) else None
+            changes = self._changes(watch, path, saver, unsaved)
+            return {"fields": changes} if changes else None
         watch.dirty = watch.dirty or watch.changed()
         return {"in_place": watch.save(saver, path)} if watch.dirty else None
 
@@ -222,7 +237,8 @@ class AttributeTracker:
         for name, owner in self._owners.items():
             changes = dict(state.get(name, {}))
             own_state = changes.pop(OWN_STATE, None)
-            with restrict_pickle(SOURCES.is_imported):  # with Keras, this runs after ``run.restore``
+            # With Keras, this runs after ``run.restore``.
+            with restrict_pickle(SOURCES.is_imported):
                 if own_state is not None and name in self._asked:
                     owner.value.load_state_dict(own_state)
                 self._restore(owner, changes, name, loader, resets=name not in self._with_state)
@@ -234,7 +250,9 @@ class AttributeTracker:
         self._withheld += [(parent, path, flag, lost) for flag, lost in withheld.items()]
         self._flags[path] = _find_flags(changes) - withheld.keys()
         for key in parent.watches | changes:
-            watch, node, inner = parent.watches.get(key), changes.get(key, {}), f"{path}.{key}"
+            watch = parent.watches.get(key)
+            node = changes.get(key, {})
+            inner = f"{path}.{key}"
             if "lost" in node or key in withheld:
                 continue
             try:
@@ -278,13 +296,15 @@ def _find_guards(changes: dict[Any, ValueNode], now: dict[Any, Any]) -> dict[Any
     """Return the flags that could claim that a file or a tracker is set up when it is not, each with that attribute."""
     flags = _find_flags(changes)
     missing = [key for key, node in changes.items() if "lost" in node and now.get(key) is None]
-    return {flag: key for key in missing for flag in flags if flag in changes[key].get("guards", flags)}  # release 0.2 saved no guards
+    # Release 0.2 saved no guards.
+    return {flag: key for key in missing for flag in flags if flag in changes[key].get("guards", flags)}
 
 
 def _holders(name: str, owner: Any) -> Iterator[tuple[str, Any, frozenset[str]]]:
     """Yield the owner or its modules with their names, and with the attributes that a library for sharding puts there."""
     if is_module(owner):
-        from keepstep.frameworks.pytorch.state.flat_params import iter_user_modules  # it imports torch
+        # It imports torch.
+        from keepstep.frameworks.pytorch.state.flat_params import iter_user_modules
 
         yield from iter_user_modules(name, owner)
     elif package_of(type(owner)) not in (*TRAINERS, "keepstep"):
@@ -302,7 +322,8 @@ def _skipped_attributes(owner: Any) -> frozenset[str]:
     """Return the attributes that the owner's library manages. Only Keras keeps the state of its callbacks in plain attributes."""
     if any(package_of(base) in KERAS for base in type(owner).__mro__):
         return _SET_BY_KERAS
-    return find_library_attributes(TRAINERS, owner) - {"_hparams"} | {"_last_val_time"}  # Lightning's loops set the last one
+    # Lightning's loops set the last one.
+    return find_library_attributes(TRAINERS, owner) - {"_hparams"} | {"_last_val_time"}
 
 
 def _keras_paths(owner: Any) -> frozenset[str]:

@@ -7,7 +7,8 @@ import threading
 from typing import Any
 from weakref import WeakSet
 
-IS_AUTOMATIC = "is_automatic"  # in the memory of a stage: a callback that KeepStep has added to Keras began it
+# In the memory of a stage: a callback that KeepStep has added to Keras began it.
+IS_AUTOMATIC = "is_automatic"
 _HOLDS_TRAINER = "holds_trainer"  # name of the attached state
 _added: WeakSet[Any] = WeakSet()
 
@@ -36,18 +37,22 @@ def find_script_run() -> Any:
 
 def is_left_to_script(is_keras: bool = False) -> bool:
     """Return whether the script makes KeepStep's calls itself around the training that is about to begin. Then add no callback."""
-    if (run := find_script_run()) is None:
+    run = find_script_run()
+    if run is None:
         return False
     stage = run._session.stage
     if stage.memory.get(IS_AUTOMATIC):
         return False
-    if is_keras:  # its fits join the current stage, and a script needs keepstep.start for its strategy alone
+    # Its fits join the current stage, and a script needs keepstep.start for its strategy alone.
+    if is_keras:
         return bool(stage.restored or stage.stepped)
     if not stage.restored:  # one of its callbacks may restore, or count steps
         return run._session.environment.framework not in ("transformers", "lightning")
-    if "data_position" in stage.parts and "trainer" in stage.parts:  # an earlier training with our callback
+    # An earlier training with our callback.
+    if "data_position" in stage.parts and "trainer" in stage.parts:
         return False
-    # A stage with steps may be a finished loop of the script. So a stage remembers that a trainer ran before its first step.
+    # A stage with steps may be a finished loop of the script. So a stage remembers that a trainer
+    # ran before its first step.
     if _HOLDS_TRAINER in stage.attached or stage.attach(_HOLDS_TRAINER, lambda: True) or not stage.steps:
         return True
     del stage.attached[_HOLDS_TRAINER]

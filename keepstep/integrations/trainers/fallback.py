@@ -71,7 +71,8 @@ class StepDownHandler:
 
     def _abandon(self, session: RankSession, error: Exception) -> tuple[str, str]:
         cause = str(error).partition("\n")[0] if isinstance(error, StateError | PatchMismatch) else repr(error)
-        reason, remedy = f"KeepStep cannot save the trainer's state ({cause})", _suggest_remedy(error)
+        reason = f"KeepStep cannot save the trainer's state ({cause})"
+        remedy = _suggest_remedy(error)
         saved_steps = session.abandon_stage()
         self.has_abandoned = True
         if saved_steps:
@@ -118,7 +119,8 @@ def warn_if_place_resumed() -> None:
     """Call it when a training begins. If an earlier one has resumed at its place, that may have been another trial of a search."""
     if not _resumed_places:
         return
-    caller, environment = find_caller(), read_environment()
+    caller = find_caller()
+    environment = read_environment()
     place = caller.key.place
     if place and place in _resumed_places and environment.shm:
         leave_note(

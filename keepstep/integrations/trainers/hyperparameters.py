@@ -49,7 +49,8 @@ def describe_keras(model: Any, batch_size: int | None) -> HyperparameterHashes:
 
 
 def _describe_keras_optimizer(optimizer: Any) -> object:
-    if optimizer.iterations.numpy():  # the script has loaded or trained it, and a callback may have changed its rate since
+    # The script has loaded or trained it, and a callback may have changed its rate since.
+    if optimizer.iterations.numpy():
         return None
     return type(optimizer).__name__, _pick_floats(optimizer.get_config())
 
@@ -57,7 +58,8 @@ def _describe_keras_optimizer(optimizer: Any) -> object:
 def _describe_module(model: Any, has_callback: bool) -> HyperparameterHashes:
     is_asked = has_callback or find_script_run() is not None or read_environment().framework in ("transformers", "lightning")
     return HyperparameterHashes(is_automatic=not is_asked).add(
-        layers=lambda: sorted(map(_describe_layer, model.modules())),  # a script may build them from a set
+        # A script may build them from a set.
+        layers=lambda: sorted(map(_describe_layer, model.modules())),
         shapes=lambda: _list_shapes(model),
     )
 
@@ -67,7 +69,8 @@ def _list_shapes(model: Any) -> list[tuple[int, ...]]:
 
 
 def _describe_keras_layers(layer: Any) -> Iterator[object]:
-    sizes = [vars(layer).get(name) for name in ("units", "filters", "output_dim")]  # an unbuilt layer has no shapes
+    # An unbuilt layer has no shapes.
+    sizes = [vars(layer).get(name) for name in ("units", "filters", "output_dim")]
     yield _describe_layer(layer), [size for size in sizes if isinstance(size, int)]
     for inner in getattr(layer, "layers", ()):
         yield from _describe_keras_layers(inner)

@@ -76,8 +76,10 @@ class _ShardsWatch(ValueWatch):
         return [piece[make_sample_index(piece.shape, SAMPLED_IN_TENSOR)] for piece in plain]
 
     def changed(self) -> bool:
-        pairs = ((now, before.to(now)) for now, before in zip(self._samples(), self._initial, strict=True))  # FSDP casts buffers
-        return not all(now.equal(before) or trees_equal(now.cpu(), before.cpu()) for now, before in pairs)  # NaN
+        # FSDP casts buffers.
+        pairs = ((now, before.to(now)) for now, before in zip(self._samples(), self._initial, strict=True))
+        # NaN.
+        return not all(now.equal(before) or trees_equal(now.cpu(), before.cpu()) for now, before in pairs)
 
     def save(self, saver: ValueSaver, path: str) -> Any:
         return self._pieces()

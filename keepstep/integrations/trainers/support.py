@@ -29,7 +29,8 @@ def is_in_job() -> bool:
 
 def remove_patches(trainer: Any) -> None:
     """Undo its ``TrainerPatches``. They cannot be pickled or copied."""
-    if patches := vars(trainer).pop("keepstep_patches", None):
+    patches = vars(trainer).pop("keepstep_patches", None)
+    if patches:
         patches.close()
 
 
@@ -38,7 +39,8 @@ class Unsupported(StateError):
 
     def __init__(self, reason: str, remedy: str) -> None:
         super().__init__(f"{reason}. {remedy}")
-        self.reason, self.remedy = reason, remedy
+        self.reason = reason
+        self.remedy = remedy
 
 
 class TrainerPatches(ExitStack):

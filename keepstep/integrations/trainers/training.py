@@ -29,7 +29,9 @@ from keepstep.run import current_or_start
 from keepstep.state.stage_hyperparameters import HyperparameterHashes
 from keepstep.state.tree import StateError
 
-MAX_SCORES, MAX_NAME_BYTES = 20, 64  # so that they fit on the status page
+# So that they fit on the status page.
+MAX_SCORES = 20
+MAX_NAME_BYTES = 64
 _WRONGLY_SKIPPED = (
     "KeepStep: this training skipped its checkpoint in {}, but the saved state belongs to another one. "
     "Give each training a name with the variable KEEPSTEP_STAGE"
@@ -63,12 +65,14 @@ def replaces_checkpoint(checkpoint: object, hyperparameters: HyperparameterHashe
 def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
     """Claim the rank. Raise Unsupported if that fails, if ``world_size`` is not the job's, or if a value in ``unsupported`` is true."""
     check_torch()
-    if other := find_other_launcher(read_environment()):
+    other = find_other_launcher(read_environment())
+    if other:
         raise Unsupported(other.reason, other.remedy)
     ranks = read_environment().place.world_size
     if world_size != ranks:
         raise Unsupported(f"The job has {ranks} ranks, but the trainer uses {world_size}", remedy)
-    if used := [name for name, value in unsupported.items() if value]:
+    used = [name for name, value in unsupported.items() if value]
+    if used:
         raise Unsupported(f"KeepStep cannot resume {used[0]} from a snapshot", f"Train without {used[0]}")
     if not claim_for_trainer(read_environment()):
         raise Unsupported(RIVAL.reason, RIVAL.remedy)
@@ -108,7 +112,8 @@ class TrainerStage:
         self._ddp: Any = SimpleNamespace(require_forward_param_sync=True)
         self._syncs_buffers = True
         self.attributes: AttributeTracker | None = None
-        self._first_validation: tuple[AttributeTracker, Any] | None = None  # and the attributes that it changed
+        # And the attributes that it changed.
+        self._first_validation: tuple[AttributeTracker, Any] | None = None
 
     def owners(self) -> list[Any]:
         """Return the objects whose plain attributes are saved."""
@@ -152,22 +157,28 @@ class TrainerStage:
         of_callback = [name for name, part in parts.items() if isinstance(part, AttributeTracker | ModuleModes)]
         self.run._session.stage.unsampled_parts = {"trainer", "data_position", *of_callback}
         self._ddp = find_ddp_modules(parts).get("model", self._ddp)
-        if (saved := self.run._session.stage.attach("syncs_buffers", lambda: self._syncs_buffers)) is not None:
+        saved = self.run._session.stage.attach("syncs_buffers", lambda: self._syncs_buffers)
+        if saved is not None:
             self._ddp.require_forward_param_sync = self._syncs_buffers = saved
 
     def finish_step(self) -> None:
         """Count the last update, if there is one. Raise SystemExit if the job is being stopped."""
         if not self.updated:
             return
-        # Validation clears this flag, which would look like an open accumulation window and delay the snapshot.
-        self._syncs_buffers, self._ddp.require_forward_param_sync = self._ddp.require_forward_param_sync, True
-        scores, self._scores = dict(islice(self._scores.items(), MAX_SCORES)), {}
+        # Validation clears this flag, which would look like an open accumulation window and delay
+        # the snapshot.
+        self._syncs_buffers = self._ddp.require_forward_param_sync
+        self._ddp.require_forward_param_sync = True
+        scores = dict(islice(self._scores.items(), MAX_SCORES))
+        self._scores = {}
         with self._guard():
             self.run.step(**scores | ({"loss": sum(self.losses) / len(self.losses)} if self.losses else {}))
         if self.run.should_stop:
             self.run._session.save_last_step()
             raise SystemExit(0)  # the rest of the script would test or publish a half-trained model
-        self._ddp.require_forward_param_sync, self.updated, self.losses = self._syncs_buffers, False, []
+        self._ddp.require_forward_param_sync = self._syncs_buffers
+        self.updated = False
+        self.losses = []
 
     def validate(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call a method that returns scores by name, or a list of those. The finite ones become metrics of this step."""

@@ -33,7 +33,8 @@ from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import StateError
 
 _STATE = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step", "best_model_checkpoint")
-_TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", FIRST_STEP, "current_flos")  # of the Trainer, for its logs
+# Of the Trainer, for its logs.
+_TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", FIRST_STEP, "current_flos")
 _DEEPSPEED_ON_CPUS = (
     "Set resources.gpus_per_node, or drop DeepSpeed. To try it on CPUs, set `env: {DS_ACCELERATOR: cpu}` and remove use_cpu. "
     "Several ranks on CPUs also need a patch of accelerate: see docs/how-to/deepspeed-and-fsdp.md"
@@ -128,8 +129,12 @@ class _TransformersStage(TrainerStage):
     def __init__(
         self, trainer: Any, loop: TrainerLoop, fallback: TrainerCheckpointFallback, patches: TrainerPatches, call: ExitStack
     ) -> None:
-        self.trainer, self._loop, self._fallback, self._call = trainer, loop, fallback, call
-        self._parts = callback.parts if (callback := _own_callback(trainer)) else {}
+        self.trainer = trainer
+        self._loop = loop
+        self._fallback = fallback
+        self._call = call
+        callback = _own_callback(trainer)
+        self._parts = callback.parts if callback else {}
         super().__init__(trainer.args.world_size, "", {}, None if self._parts else fallback.step_down)
         expect_training(fallback.step_down.hyperparameters)
         self._resumed = False
@@ -152,7 +157,8 @@ class _TransformersStage(TrainerStage):
         trainer = self.trainer
         return {
             "model": trainer.model_wrapped,
-            "optimizer": getattr(trainer.optimizer, "optimizer", trainer.optimizer),  # inside accelerate's wrapper
+            # Inside accelerate's wrapper.
+            "optimizer": getattr(trainer.optimizer, "optimizer", trainer.optimizer),
             "scheduler": trainer.lr_scheduler,
             "scaler": trainer.accelerator.scaler,
         }
@@ -175,7 +181,8 @@ class _TransformersStage(TrainerStage):
         self.data.taken = self._loop.position.batches
         self._call.enter_context(isolate_worker_seeds())
         self.restore(self._save, self._load, **self._found(), **self._parts)
-        self._loop.position.batches = self._loop.position.batches or self.data.taken  # release 0.2 saved only that count
+        # Release 0.2 saved only that count.
+        self._loop.position.batches = self._loop.position.batches or self.data.taken
         if not self._resumed and self.run.job_steps and trainer.args.load_best_model_at_end:
             self.in_phase("save", _set_aside_best, trainer.args.output_dir)
 
@@ -199,19 +206,23 @@ class _TransformersStage(TrainerStage):
 
     def _with_owed_loss(self, loss: Any) -> Any:
         """Add the restored sum to the first loss, because the loop may keep its sum in a local variable."""
-        trainer, self._owes_loss = self.trainer, False
-        if trainer.args.logging_nan_inf_filter and not loss.isfinite():  # the loop would count the average instead
+        trainer = self.trainer
+        self._owes_loss = False
+        # The loop would count the average instead.
+        if trainer.args.logging_nan_inf_filter and not loss.isfinite():
             loss = self._loss / (1 + trainer.state.global_step - trainer._globalstep_last_logged)
         return self._loss + loss
 
     def _log_save_evaluate(self, method: Any, tr_loss: Any, *args: Any, **options: Any) -> Any:
         """The loop calls this last in each step, and once more at the end of each epoch."""
-        loop, control = self._loop, self.trainer.control
+        loop = self._loop
+        control = self.trainer.control
         if loop.listener is None:
             return method(tr_loss, *args, **options)
         if self._owes_loss:
             tr_loss += self._loss
-        self._loss, self._owes_loss = tr_loss, False
+        self._loss = tr_loss
+        self._owes_loss = False
         if not loop.is_catching_up:
             with self.run.phase("save") if control.should_save or control.should_evaluate else nullcontext():
                 method(tr_loss, *args, **options)
@@ -220,7 +231,8 @@ class _TransformersStage(TrainerStage):
         return None
 
     def _end_epoch(self) -> None:
-        trainer, loop = self.trainer, self._loop
+        trainer = self.trainer
+        loop = self._loop
         if not loop.is_catching_up:
             self.data.taken = 0
         loop.next_epoch()
@@ -241,7 +253,9 @@ class _TransformersStage(TrainerStage):
         return {f"{type(callback).__name__}{i}": callback for i, callback in enumerate(stateful)}
 
     def _save(self) -> dict[str, Any]:
-        trainer, state, (count, text) = self.trainer, self.trainer.state, self._history
+        trainer = self.trainer
+        state = self.trainer.state
+        (count, text) = self._history
         added = "".join(f"{json.dumps(entry, default=str)}\n" for entry in state.log_history[count:])
         self._history = len(state.log_history), text + added
         return {
@@ -260,48 +274,56 @@ class _TransformersStage(TrainerStage):
         }
 
     def _load(self, saved: dict[str, Any]) -> None:
-        trainer, self._resumed = self.trainer, True
+        trainer = self.trainer
+        self._resumed = True
         self._loop.position = LoopPosition(saved["epoch"], saved.get("batches", 0), saved.get("inherited", 0))
         vars(trainer.state).update(_pick_fields(saved["state"], _STATE))
-        if not isinstance(trainer.state.best_global_step, int | None):  # the trainer makes a path of it
+        # The trainer makes a path of it.
+        if not isinstance(trainer.state.best_global_step, int | None):
             raise StateError("restore: the best step of the checkpoint is not a number, so KeepStep did not write it. Use another one")
         trainer.state.log_history = [json.loads(line) for line in saved["history"].splitlines()]
         vars(trainer).update(_pick_fields(saved["totals"], _TOTALS))
         if trainer.state.best_model_checkpoint is not None:
             self._find_best(*saved["folders"])
-        self._loss, self._owes_loss = saved["loss"].to(trainer.args.device, copy=True), True
+        self._loss = saved["loss"].to(trainer.args.device, copy=True)
+        self._owes_loss = True
         if saved["midway"]:  # its hooks may set what is in no snapshot
             trainer.state.epoch = self._loop.began_at = saved["began_at"]
             with restrict_pickle(False):  # they read the script's own files
                 trainer.control = trainer.callback_handler.call_event("on_epoch_begin", trainer.args, trainer.state, trainer.control)
             trainer.state.epoch = saved["state"]["epoch"]
         trainer.control.should_training_stop = saved["stopped"] or trainer.state.global_step >= trainer.state.max_steps
-        if trainer.control.should_training_stop and saved["midway"]:  # the user has shortened the training
+        # The user has shortened the training.
+        if trainer.control.should_training_stop and saved["midway"]:
             self._loop.position = LoopPosition(saved["epoch"] + 1)
         for name, callback in self._callbacks().items():
             vars(callback).update(_pick_fields(saved["callbacks"].get(name, {}), callback.state().get("attributes", {})))
 
     def _find_best(self, output_dir: str, best: str) -> None:
         """Bring the best checkpoint from the earlier ``output_dir`` into this one, where the trainer looks for it."""
-        args, state = self.trainer.args, self.trainer.state
+        args = self.trainer.args
+        state = self.trainer.state
         if SOURCES.is_foreign:  # the trainer loads this folder at the end
             state.best_model_checkpoint = os.path.join(args.output_dir, f"checkpoint-{state.best_global_step}")
         aside = _best_copy_path(output_dir, best, state.best_metric)
         if SOURCES.allows(aside) and os.path.isdir(aside):
-            best, self._shares_folder = aside, True
+            best = aside
+            self._shares_folder = True
         if os.path.dirname(best) == output_dir and (self._shares_folder or not SOURCES.is_foreign):
             state.best_model_checkpoint = os.path.join(args.output_dir, os.path.basename(best))
         copy_named_file(best, state.best_model_checkpoint)
         if args.should_save and not _holds_best(state):
             self._lost_best = state.best_model_checkpoint
-            # If a later one has replaced it, the steps that are about to be repeated will write that one again.
+            # If a later one has replaced it, the steps that are about to be repeated will write
+            # that one again.
             steps = (path.name.removeprefix("checkpoint-") for path in Path(output_dir).glob("checkpoint-*"))
             if not SOURCES.allows(output_dir) or not any(step.isdecimal() and int(step) > state.global_step for step in steps):
                 self.run._session.warn(EventReason.STATE_NOT_SAVED, self._lost_best, describe_loss(best))
 
     def _check_best(self) -> None:
         """Raise StateError if the trainer is about to load a best model that is gone. It would only log a line and keep the last one."""
-        state, lost = self.trainer.state, self._lost_best
+        state = self.trainer.state
+        lost = self._lost_best
         if lost is not None and state.best_model_checkpoint == lost and not _holds_best(state):
             self.run._session.warn(EventReason.STATE_NOT_SAVED, lost, GONE.format(path=os.path.abspath(lost)))
             if self.trainer.args.load_best_model_at_end:
@@ -325,7 +347,8 @@ def _set_aside_best(output_dir: str) -> None:
         state = json.loads(newest.read_text()) if newest else {}
     except ValueError:  # a kill interrupted the write
         return
-    if best := state.get("best_model_checkpoint"):
+    best = state.get("best_model_checkpoint")
+    if best:
         copy_atomically(
             os.path.join(output_dir, os.path.basename(best)), _best_copy_path(output_dir, best, state["best_metric"]), replace=False
         )

@@ -23,7 +23,8 @@ _OWN_TRAIN = ProtectionReport(
     "A subclass of Trainer trains without calling Trainer.train",
     "Call super().train(), or name its checkpoints in restart.resume",
 )
-_EVENTS_OF_STEPS = ("on_step_begin", "on_step_end", "on_epoch_end")  # a subclass's own loop may leave some out
+# A subclass's own loop may leave some out.
+_EVENTS_OF_STEPS = ("on_step_begin", "on_step_end", "on_epoch_end")
 _training: list[Any] = []  # the trainer that is inside ``train``
 
 

@@ -45,7 +45,8 @@ class TrainerCheckpointFallback:
             f"{type(trainer).__name__} has its own training loop, or does not read its batches from one DataLoader",
             "Keep the loop of transformers' Trainer, and return a DataLoader from get_train_dataloader",
         )
-        self._trainer, self._call = trainer, call
+        self._trainer = trainer
+        self._call = call
         self._folder = Path(trainer.args.output_dir)
         self._is_search = getattr(trainer, "hp_search_backend", None) is not None
         self.step_down = StepDownHandler(hyperparameters)
@@ -59,14 +60,16 @@ class TrainerCheckpointFallback:
         args = self._trainer.args
         found = _checkpoints(self._folder)
         own = [path for path in found if (path / self._mark).exists()]
-        if newest := self._find_newest():
+        newest = self._find_newest()
+        if newest:
             if args.should_save:  # a finished training makes no step, so it never takes over
                 self._earlier.record()
             _accept_numbered_cpus()
             note_own_resume()
             print(f"keepstep: The Trainer resumes from its own checkpoint {newest}", flush=True)
             return str(newest)
-        if own and (wanted is True or (wanted and Path(wanted).resolve() in map(Path.resolve, own))):  # the script has found a torn one
+        # The script has found a torn one.
+        if own and (wanted is True or (wanted and Path(wanted).resolve() in map(Path.resolve, own))):
             return next((str(path) for path in reversed(found) if path not in own), None)
         return wanted
 
@@ -79,7 +82,8 @@ class TrainerCheckpointFallback:
 
     def _find_newest(self) -> Path | None:
         """Return this training's newest checkpoint that is whole on all ranks."""
-        args, folders = self._trainer.args, (*map(Path, self._earlier.paths), self._folder)
+        args = self._trainer.args
+        folders = (*map(Path, self._earlier.paths), self._folder)
         own = [path for folder in folders for path in _checkpoints(folder) if (path / self._mark).exists()]
         whole = {path.name: path for path in own if is_complete_checkpoint(path, args.process_index, args.world_size)}
         names = set(whole).intersection(*_gather(list(whole), args.world_size))
@@ -100,7 +104,8 @@ class TrainerCheckpointFallback:
     def _report(self, reason: str, remedy: str) -> ProtectionReport:
         if self._is_search:  # a restart would draw other values
             return ProtectionReport(ProtectionLevel.NONE, reason, "Use one job for each trial, as in a sweep")
-        if missing := _missing_setting(self._trainer.args, self._trainer.state.max_steps):
+        missing = _missing_setting(self._trainer.args, self._trainer.state.max_steps)
+        if missing:
             remedy = f"{missing}. For snapshots: {remedy}"
             return ProtectionReport(ProtectionLevel.NONE, f"{reason}, and the Trainer saves no checkpoint to resume from", remedy)
         return ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, reason, remedy)
@@ -115,7 +120,8 @@ class TrainerCheckpointFallback:
             folder.mkdir(parents=True, exist_ok=True)
             for mark in set(folder.glob(f"{_MARK}*")) - {folder / self._mark}:
                 mark.unlink(missing_ok=True)
-            if not (folder / _STATE_FILE).exists():  # else a mix of old and new files would look whole
+            # Else a mix of old and new files would look whole.
+            if not (folder / _STATE_FILE).exists():
                 (folder / self._mark).touch()
         return save(output_dir, *args, **options)
 
@@ -132,7 +138,8 @@ class _EarlierFolders:
         self.paths: list[str] = []
         self._folder = os.path.abspath(folder)
         self._writer = [os.environ.get(f"KEEPSTEP_{name}") for name in ("ATTEMPT", "GENERATION")]
-        name = _digest((mark, stable_words([self._folder.replace("/", "_").replace("=", "_")])))  # a date and a time may be two folders
+        # A date and a time may be two folders.
+        name = _digest((mark, stable_words([self._folder.replace("/", "_").replace("=", "_")])))
         self._file = Path(os.environ.get("KEEPSTEP_CHECKPOINT_DIR", ""), f".output-dirs-{name}.json")
         with suppress(OSError, ValueError):
             writer, paths = json.loads(self._file.read_text())
@@ -186,7 +193,8 @@ def _accept_numbered_cpus() -> None:
 
 def is_complete_checkpoint(folder: Path, rank: int, ranks: int) -> bool:
     """Return whether the first rank and this one have finished a checkpoint, and no file in it is cut off."""
-    random_state = folder / (f"rng_state_{rank}.pth" if ranks > 1 else "rng_state.pth")  # each rank writes it after its other files
+    # Each rank writes it after its other files.
+    random_state = folder / (f"rng_state_{rank}.pth" if ranks > 1 else "rng_state.pth")
     archives = [random_state, *folder.glob("optimizer.pt"), *folder.glob("scheduler.pt"), *folder.glob("pytorch_model*.bin")]
     try:
         json.loads((folder / _STATE_FILE).read_text())
@@ -209,7 +217,8 @@ def accept_own_output(initialize: Any, args: Any, /, *more: Any, **options: Any)
     if not saved or getattr(args, "overwrite_output_dir", True):
         return
     folder = Path(args.output_dir).resolve()
-    if Path(saved).resolve().is_relative_to(folder):  # our record would be the file that the script refuses
+    # Our record would be the file that the script refuses.
+    if Path(saved).resolve().is_relative_to(folder):
         return
     record = Path(saved, f".was-empty-{_digest(str(args.output_dir))}")
     if not any(folder.glob("*")):

@@ -48,7 +48,8 @@ class TrainerLoop:
         self.has_begun = False
         self.has_epoch_ended = False
         self.began_at = 0.0  # ``state.epoch``, as on_epoch_begin saw it
-        self._trainer, self._call = trainer, call
+        self._trainer = trainer
+        self._call = call
         self._reached = LoopPosition()  # by the Trainer's loop
         self._steps_per_epoch = 1
         self._length = 1  # of the epoch, in batches
@@ -78,7 +79,8 @@ class TrainerLoop:
 
         def load(original: Any, *args: Any, **options: Any) -> Any:
             state = original(*args, **options)
-            self._hidden_steps, state.global_step = state.global_step, 0
+            self._hidden_steps = state.global_step
+            state.global_step = 0
             return state
 
         self._until_fetch.enter_context(LOOP.wrap(library.TrainerState, load_from_json=limit_to_thread(load)))
@@ -121,7 +123,8 @@ class TrainerLoop:
         return sizes
 
     def _note_library_code(self, run: Any, /, *args: Any, **options: Any) -> Any:
-        self._is_library_code = True  # a copy of the loop may have further state in its local variables
+        # A copy of the loop may have further state in its local variables.
+        self._is_library_code = True
         return run(*args, **options)
 
     # -- epochs
@@ -188,7 +191,8 @@ class TrainerLoop:
         if self._is_empty and self._reached.batches < self.position.batches:
             self._reached.batches += self._window
             return [], None
-        if self.position.inherited:  # whether a resumed loop knows its last window depends on the version
+        # Whether a resumed loop knows its last window depends on the version.
+        if self.position.inherited:
             num_batches = min(self._window, self._length - self.position.batches)
         window = fetch(epoch_iterator, num_batches, *args, **options)
         if window[0]:

@@ -53,7 +53,8 @@ def find_shadowed_module(folders: list[str], loaded: Mapping[str, ModuleType]) -
         if "." in name or spec is None or spec.name != name or spec.loader in (BuiltinImporter, FrozenImporter):
             continue
         found = PathFinder.find_spec(name, folders)
-        if found is None or found.loader is None or found.origin is None:  # a folder without __init__.py has the lowest priority
+        # A folder without __init__.py has the lowest priority.
+        if found is None or found.loader is None or found.origin is None:
             continue
         if spec.origin is None or os.path.realpath(found.origin) != os.path.realpath(spec.origin):
             return f"{os.path.relpath(found.origin)} has the same name as a module that KeepStep preloads; rename it to start faster"

@@ -18,7 +18,8 @@ from keepstep.launcher.preload.side_effects import ARGV
 from keepstep.patches.python import IMPORT_ORDER
 from keepstep.rank.claim import has_joined
 
-# The imports of scikit-learn and threadpoolctl set these two. They work around crashes, and change no result.
+# The imports of scikit-learn and threadpoolctl set these two. They work around crashes, and change
+# no result.
 _IGNORED = READ_LATER | {"KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK"}
 
 
@@ -32,7 +33,9 @@ class ImportWatch:
     def __init__(self, reads: Mapping[str, Collection[str]], missed: Callable[[str, str], None]) -> None:
         frameworks = {name for names in READ_AT_IMPORT.values() for name in names if name in sys.modules} - {"numpy"}
         self._prefixes = tuple(prefix for prefix, names in READ_AT_IMPORT.items() if frameworks.intersection(names))
-        self._frameworks, self._awaited, self._missed = frameworks, dict(reads), missed
+        self._frameworks = frameworks
+        self._awaited = dict(reads)
+        self._missed = missed
         self._environment = _variables()
 
     def install(self) -> None:
@@ -52,7 +55,8 @@ class ImportWatch:
             try:
                 return original(name, *args, **keywords)
             except BaseException as error:
-                error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next  # without this frame
+                # Without this frame.
+                error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
                 raise
 
         # Warnings, logging and torch.compile skip frames with such a name.
@@ -60,7 +64,8 @@ class ImportWatch:
         undo = IMPORT_ORDER.replace(owner, **{attribute: wraps(original)(watched)})
 
     def _reach(self, names: set[str]) -> None:
-        if not (reached := (libraries := names & self._awaited.keys()) or names & self._frameworks):
+        reached = (libraries := names & self._awaited.keys()) or names & self._frameworks
+        if not reached:
             return
         # Libraries share modules, and only the first preload shows what those read.
         read = set[str]().union(*self._awaited.values()) if libraries else set()

@@ -26,7 +26,8 @@ _OURS = ("MASTER_", "KMP_", "OMP_NUM_THREADS", *NO_GPUS)  # KeepStep places the 
 def apply_launch(config: LauncherConfig) -> str | None:
     """Check the tool in the job's command, and take over its settings. Return a sentence if KeepStep cannot do what it asks for."""
     try:
-        if (launch := parse_launch(config.framework, config.command)) is None:
+        launch = parse_launch(config.framework, config.command)
+        if launch is None:
             return None
         launch.check(config.nodes, config.processes_per_node, config.gpus_per_node)
     except BadCommand as error:
@@ -41,7 +42,8 @@ def apply_launch(config: LauncherConfig) -> str | None:
     if isinstance(found, str):
         return found
     os.environ.update(found)
-    if "PYTHONPATH" in found and sys.path[0] != os.getcwd():  # for DeepSpeed, it adds the working directory
+    # For DeepSpeed, it adds the working directory.
+    if "PYTHONPATH" in found and sys.path[0] != os.getcwd():
         sys.path.insert(0, os.getcwd())
     return None
 
@@ -67,12 +69,16 @@ def _variables(launch: LaunchCommand, config: LauncherConfig) -> dict[str, str]:
     args, found, before = tool.launch_command_parser().parse_args(launch.words), {}, dict(os.environ)
     if args.training_script != launch.script[0]:
         raise BadCommand(f"KeepStep cannot tell the options of {ACCELERATE} from the script; move them into a config file")
-    if launch.reads_default_config() and os.path.isfile(tool.default_config_file):  # another node may have other settings
+    # Another node may have other settings.
+    if launch.reads_default_config() and os.path.isfile(tool.default_config_file):
         raise BadCommand(DEFAULT_CONFIG.format(f"the node's {tool.default_config_file}"))
     if not args.config_file:
         args.num_machines = config.nodes
         args.num_processes = args.num_processes or config.nodes * (config.gpus_per_node or config.processes_per_node)
-    args.main_process_ip, args.main_process_port, args.machine_rank = "127.0.0.1", 0, 0  # it would test the port
+    # It would test the port.
+    args.main_process_ip = "127.0.0.1"
+    args.main_process_port = 0
+    args.machine_rank = 0
     ACCELERATE_SETTINGS.replace(
         tool,
         simple_launcher=lambda args: found.update(tool.prepare_simple_launcher_cmd_env(args)[1]),

@@ -26,12 +26,14 @@ from keepstep.launcher.preload.started_device import find_started_device
 
 # The libraries that we may preload, by their framework's module.
 KNOWN = {row.module: row.preloadable for row in BASES.values() if row.module and row.preloadable}
-# Modules that a library imports only when it is used. DeepSpeed's optimizers call torch.compile, which imports for seconds.
+# Modules that a library imports only when it is used. DeepSpeed's optimizers call torch.compile,
+# which imports for seconds.
 USED_LATER = {
     "transformers.trainer": ("deepspeed", "keepstep.transformers"),
     "deepspeed": ("torch._inductor.compile_fx", "torch._dynamo.repro.after_dynamo"),
 }
-# On CPUs, `deepspeed.initialize` first probes compilers for over a second. On GPUs it does not, and the probe would query the device.
+# On CPUs, `deepspeed.initialize` first probes compilers for over a second. On GPUs it does not, and
+# the probe would query the device.
 DEEPSPEED_PROBE = "deepspeed.ops.__compatible_ops__"
 PATCH_LATER_IMPORTS = {"unsloth", "comet_ml", "gevent", "eventlet"}
 # Scripts often set these first, and libraries hardly read them at import.
@@ -43,12 +45,15 @@ RANK_READERS = {
     **dict.fromkeys(("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero"), "RANK"),
     "torchmetrics.utilities.prints": "LOCAL_RANK",
 }
-# Reads that we cannot watch, by prefix: the framework's own import may load the first module, and the second scans all variables.
+# Reads that we cannot watch, by prefix: the framework's own import may load the first module, and
+# the second scans all variables.
 SECRET_READERS = {"HF_ENDPOINT": "huggingface_hub.constants", "FSSPEC_": "fsspec.config"}
-# Generators that an import seeds from the system. They name cache files and runs, so no two processes may share their state.
+# Generators that an import seeds from the system. They name cache files and runs, so no two
+# processes may share their state.
 GENERATORS = {"datasets.fingerprint": "fingerprint_rng", "wandb.sdk.lib.runid": "_random", "sympy.core.random": "rng"}
 NOT_INHERITED = "which a fork cannot inherit"
-READS: dict[str, set[str]] = {}  # by preloaded name: the variables that its import has read in this process
+# By preloaded name: the variables that its import has read in this process.
+READS: dict[str, set[str]] = {}
 _SECRET = "{} reads the secret {} at import; if it holds no password, move it from `secrets` to `env`"
 
 
@@ -62,13 +67,15 @@ def find_libraries(
     """Return the dotted names to preload, in the program's order.
 
     ``loaded``: names of the launcher's modules. ``implied``: modules that the program's libraries import later."""
-    if not (known := {name for framework, names in KNOWN.items() if framework in loaded for name in names}):
+    known = {name for framework, names in KNOWN.items() if framework in loaded for name in names}
+    if not known:
         return []
     found: list[str] = []
     late: list[str] = []
     folders = program_folders(program, environment)
     acts = list(ImportScan(folders).read_program(program))
-    if not acts and (file := _installed_module(program, known)):  # the module itself must not run here, so we take what it imports
+    # The module itself must not run here, so we take what it imports.
+    if not acts and (file := _installed_module(program, known)):
         found = [_library(program.argv[0])]
         acts = list(ImportScan(folders).read_file(file))
     for kind, name, value, _, _ in acts:
@@ -77,7 +84,8 @@ def find_libraries(
                 (late if kind == "late import" else found).append(str(value))
         elif name not in HARMLESS and not (name in environment and (kind == "default" or environment[name] == value)):
             return list(dict.fromkeys(found))
-    return list(dict.fromkeys([*found, *late, *(implied if found or late else ())]))  # else we have not read the code that trains
+    # Else we have not read the code that trains.
+    return list(dict.fromkeys([*found, *late, *(implied if found or late else ())]))
 
 
 def _installed_module(program: PythonProgram, known: Collection[str]) -> Path | None:
@@ -102,14 +110,16 @@ def preload_libraries(program: PythonProgram, names: Sequence[str], secrets: Col
     for library, group in chain(groupby(names, _library), groupby(_find_deferred_imports(), _library)):
         if library in left or find_spec(library) is None:  # the program may not need it
             continue
-        os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # otherwise torch.cuda.is_available() breaks CUDA in forks
+        # Otherwise torch.cuda.is_available() breaks CUDA in forks.
+        os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
         load = partial(_load, list(group), program_folders(program, os.environ), secrets)
         if careful and (reason := call_in_fork(load, "it crashes or hangs in the launcher")):
             left[library] = reason
         elif reason := load():
             raise UnsafeImportError(f"{library} cannot be preloaded: {reason}")
     for module, name in GENERATORS.items():
-        if isinstance(generator := getattr(sys.modules.get(module), name, None), random.Random):
+        generator = getattr(sys.modules.get(module), name, None)
+        if isinstance(generator, random.Random):
             os.register_at_fork(after_in_child=generator.seed)
     return left
 
@@ -135,7 +145,8 @@ def _load(names: list[str], folders: list[str], secrets: Collection[str]) -> str
             READS.setdefault(name, set()).update(found)
     except (Exception, SystemExit) as error:  # a fork would inherit the half-imported library
         return f"it fails with {type(error).__name__} in the launcher"
-    if started := find_started_device() or (threading.active_count() > threads and "a thread"):
+    started = find_started_device() or (threading.active_count() > threads and "a thread")
+    if started:
         return f"it starts {started}, {NOT_INHERITED}"
     for variable, modules in read:
         if variable in secrets:
@@ -151,7 +162,8 @@ def _import(name: str) -> None:
     try:
         __import__(parent, fromlist=[last]) if parent else importlib.import_module(name)
     except ModuleNotFoundError as error:
-        if not f"{name}.".startswith(f"{error.name}."):  # else the program tries a name from another version
+        # Else the program tries a name from another version.
+        if not f"{name}.".startswith(f"{error.name}."):
             raise
 
 
@@ -164,5 +176,6 @@ def find_missed_secret(names: Collection[str]) -> str | None:
 def set_library_ranks() -> None:
     """Give preloaded libraries the rank of this process."""
     for module, variable in RANK_READERS.items():
-        if (decorator := getattr(sys.modules.get(module), "rank_zero_only", None)) is not None:
+        decorator = getattr(sys.modules.get(module), "rank_zero_only", None)
+        if decorator is not None:
             decorator.rank = int(os.environ.get(variable, "0"))

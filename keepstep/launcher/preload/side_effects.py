@@ -20,7 +20,8 @@ T = TypeVar("T")
 FORK_LIMIT_S = 300
 _BATCH = 200  # objects whose references we list at once
 ARGV = "sys.argv"  # among the names of variables
-_SCRIPT, _WHOLE_ARGV = f"{ARGV}[0]", f"{ARGV}[:]"
+_SCRIPT = f"{ARGV}[0]"
+_WHOLE_ARGV = f"{ARGV}[:]"
 
 
 def argv_variables(argv: list[str]) -> dict[str, str]:
@@ -30,9 +31,11 @@ def argv_variables(argv: list[str]) -> dict[str, str]:
 
 def call_in_fork(function: Callable[[], T], crashed: str) -> T | str:
     """Call ``function`` in a fork and return its result, which must fit JSON. Return ``crashed`` if there is none."""
-    with _open_memory_file() as file:  # unlike a pipe, it needs no wait for what the fork leaves running
+    # Unlike a pipe, it needs no wait for what the fork leaves running.
+    with _open_memory_file() as file:
         sys.stdout.flush()
-        if (pid := os.fork()) == 0:
+        pid = os.fork()
+        if pid == 0:
             try:
                 signal.alarm(FORK_LIMIT_S)
                 print(json.dumps(function()), file=file, flush=True)
@@ -40,7 +43,8 @@ def call_in_fork(function: Callable[[], T], crashed: str) -> T | str:
                 os._exit(0)
         os.waitpid(pid, 0)
         file.seek(0)
-        return json.loads(text) if (text := file.read()) else crashed
+        text = file.read()
+        return json.loads(text) if text else crashed
 
 
 def _open_memory_file() -> IO[str]:
@@ -56,16 +60,19 @@ def record_environment_reads() -> Iterator[dict[str, set[str]]]:
     ARGV is among them if the code takes arguments from ``sys.argv``."""
     read: dict[str, set[str]] = {}
     kind: Any = type(os.environ)
-    original, copies = kind.__getitem__, set()
+    original = kind.__getitem__
+    copies = set()
 
     def keys(environ: Any) -> KeysView[Any]:
         frame = sys._getframe(1)
-        copies.add((frame.f_code, frame.f_lasti))  # dict(os.environ) gets the keys and all values in one instruction
+        # dict(os.environ) gets the keys and all values in one instruction.
+        copies.add((frame.f_code, frame.f_lasti))
         return KeysView(environ)
 
     def recording(environ: object, name: str | bytes) -> object:
         frame = sys._getframe(1)
-        if frame.f_code.co_name != "__iter__" and (frame.f_code, frame.f_lasti) not in copies:  # a copy is mostly for a subprocess
+        # A copy is mostly for a subprocess.
+        if frame.f_code.co_name != "__iter__" and (frame.f_code, frame.f_lasti) not in copies:
             while frame.f_code.co_name != "<module>" and frame.f_back:
                 frame = frame.f_back
             read.setdefault(os.fsdecode(name), set()).add(frame.f_globals.get("__name__", ""))
@@ -103,9 +110,11 @@ def find_classes() -> dict[int, type]:
 
 def find_path_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
     """Yield each object that refers to paths below these folders, with those paths. They may be part of a text, such as a URL."""
-    objects, seen = gc.get_objects(), set()
+    objects = gc.get_objects()
+    seen = set()
     whole_paths = [one for one in objects if type(one) is PosixPath]
-    skipped = set(map(id, (*whole_paths, *gc.get_referents(*whole_paths))))  # we replace such a path, not its parts
+    # We replace such a path, not its parts.
+    skipped = set(map(id, (*whole_paths, *gc.get_referents(*whole_paths))))
     while batch := objects[-_BATCH:]:
         del objects[-_BATCH:]
         found = set()
@@ -116,7 +125,8 @@ def find_path_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
                     found.add(id(one))
             elif (kind is tuple or kind is dict) and not gc.is_tracked(one) and id(one) not in seen:
                 seen.add(id(one))
-                objects.append(one)  # the collector does not list containers that have only plain values
+                # The collector does not list containers that have only plain values.
+                objects.append(one)
         for holder in batch if found else ():
             if id(holder) not in skipped and (paths := [one for one in gc.get_referents(holder) if id(one) in found]):
                 yield holder, paths

@@ -24,7 +24,8 @@ def find_started_device(vendors: Iterable[GpuVendor] = VENDORS) -> str | None:
     if any(_has_open_file(vendor.runtime_file) if vendor.runtime_file else _driver_answers(vendor) for vendor in vendors):
         return "the GPU driver"
     for name, (what, patch, has_started) in _FRAMEWORKS.items():
-        with contextlib.suppress(AttributeError):  # a job's runtime may have any version of its framework
+        # A job's runtime may have any version of its framework.
+        with contextlib.suppress(AttributeError):
             if name in sys.modules and patch.attempt(has_started, sys.modules[name]):
                 return what
     return None
@@ -54,7 +55,8 @@ def _torch_has_started(torch: Any) -> bool:
     return any(getattr(module, flag, bool)() for module in modules for flag in ("is_initialized", "_is_in_bad_fork"))
 
 
-# By the module that has the state. JAX and TensorFlow count on CPUs too: a fork lacks their threads, and cannot join a group anymore.
+# By the module that has the state. JAX and TensorFlow count on CPUs too: a fork lacks their
+# threads, and cannot join a group anymore.
 _FRAMEWORKS: dict[str, tuple[str, LibraryPatch, Callable[[Any], bool]]] = {
     "torch": ("PyTorch's accelerator", TORCH_STARTED, _torch_has_started),
     "jax._src.xla_bridge": ("JAX's devices", JAX_STARTED, lambda bridge: bridge.backends_are_initialized()),

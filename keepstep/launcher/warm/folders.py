@@ -16,10 +16,13 @@ from typing import Any
 
 from keepstep.launcher.preload.side_effects import find_classes, find_path_holders
 
-SETTINGS_FILES = (".env*", "*rc")  # imports look for such files in the current folder, for example matplotlibrc
+# Imports look for such files in the current folder, for example matplotlibrc.
+SETTINGS_FILES = (".env*", "*rc")
 PACKAGE_FILES = ("*-info", "*.pth", "*customize", "*customize.py")  # in a folder of the module path
 MODULE_FILES = ("*.py", "*.so", "*/__init__.py")  # libraries remember which optional modules exist
-SETTINGS_BYTES, MOST_SETTINGS = 2**16, 100  # that we compare of a file, and of a folder
+# That we compare of a file, and of a folder.
+SETTINGS_BYTES = 2**16
+MOST_SETTINGS = 100
 
 
 class RememberedPaths:
@@ -37,7 +40,8 @@ class RememberedPaths:
         classes = find_classes()
         self.places: list[tuple[Any, Any, str | Path]] = []
         self.is_movable = True
-        harmless = set(map(id, (cwd, *sys.path)))  # our own argument, and the keys of the import system's caches
+        # Our own argument, and the keys of the import system's caches.
+        harmless = set(map(id, (cwd, *sys.path)))
         for holder, paths in holders:
             container = holder if isinstance(holder, dict | list) else getattr(holder, "__dict__", None)
             items = enumerate(container) if isinstance(container, list) else container.items() if isinstance(container, dict) else ()
@@ -46,7 +50,8 @@ class RememberedPaths:
             self.places += found
             if len(found) < len(paths) and any(cwd in str(path) for path in paths if id(path) not in harmless):
                 self.is_movable = False
-        self.cwd, self.tmp = cwd, tmp
+        self.cwd = cwd
+        self.tmp = tmp
         self._targets = {cwd: cwd, tmp: tmp}
         self._made = [folder for folder, _, _ in os.walk(tmp)]
 
@@ -56,7 +61,8 @@ class RememberedPaths:
         for container, key, path in self.places:
             moved = type(path)(self.translate(str(path)))
             if isinstance(container, type):
-                setattr(container, key, moved)  # Python caches a class's attributes, so a write to its dict would not show
+                # Python caches a class's attributes, so a write to its dict would not show.
+                setattr(container, key, moved)
             else:
                 container[key] = moved
         for folder in self._made:
@@ -90,12 +96,14 @@ def describe_relative_paths(env: Mapping[str, str]) -> dict[str, str]:
     for name, value in env.items():
         if not value or os.path.isabs(value):
             continue
-        if not is_below(target := os.path.realpath(value), os.getcwd()):
+        target = os.path.realpath(value)
+        if not is_below(target, os.getcwd()):
             found[name] = target
             continue
         with contextlib.suppress(OSError):
             paths = islice(Path(value).iterdir(), MOST_SETTINGS) if os.path.isdir(value) else [Path(value)]
-            if files := sorted(filter(os.path.isfile, paths)):
+            files = sorted(filter(os.path.isfile, paths))
+            if files:
                 found[name] = " ".join(map(_describe_file, files))
     return found
 

@@ -29,11 +29,14 @@ from keepstep.launcher.warm.folders import RememberedPaths, describe_current_fol
 from keepstep.launcher.warm.rules import MAY_DIFFER, THREADS, find_argument_variables, find_differing_variables, find_refusal_reason
 from keepstep.protocol.messages import LauncherConfig, Ready
 
-# /proc/<pid>/environ shows the memory that held the environment at the last exec. This variable reserves room there for a job's marks.
-MARK_ROOM, MARK_ROOM_BYTES = "KEEPSTEP_ROOM_FOR_MARKS", 1024
+# /proc/<pid>/environ shows the memory that held the environment at the last exec. This variable
+# reserves room there for a job's marks.
+MARK_ROOM = "KEEPSTEP_ROOM_FOR_MARKS"
+MARK_ROOM_BYTES = 1024
 _TRACER = "KEEPSTEP_IMPORTING"  # set during the imports, so that we find copies of the environment
 _OPENBLAS = [f"{prefix}openblas_set_num_threads{suffix}" for prefix in ("", "scipy_") for suffix in ("", "64_")]
-# C functions that size a thread pool, each with the variable that its library prefers to OMP_NUM_THREADS.
+# C functions that size a thread pool, each with the variable that its library prefers to
+# OMP_NUM_THREADS.
 THREAD_SETTERS = {
     "omp_set_num_threads": "",
     **dict.fromkeys(("MKL_Set_Num_Threads", "mkl_serv_set_num_threads"), "MKL_NUM_THREADS"),
@@ -64,14 +67,16 @@ class WarmImports:
     ``read``: the variables that the imports read. ``first_job``: the one for which it has imported, if any, with the result ``ready``."""
 
     def __init__(self, framework: str) -> None:
-        self._framework, self._began = framework, time.time_ns()
+        self._framework = framework
+        self._began = time.time_ns()
         self._environment = dict(os.environ)
         self._proc_environment = _locate_proc_environment()
         self._path = [folder for folder in sys.path if not is_below(folder, os.getcwd())]
         self._packages = list_packages(self._path)
         self._files: dict[str, tuple[int, int, int] | None] = {}
         with _recording_exports() as self._exports, record_environment_reads() as read:
-            if (problem := preload_framework(framework)) is not None:
+            problem = preload_framework(framework)
+            if problem is not None:
                 raise ImportError(problem)
         self.read = set(read)
         self._frameworks = KNOWN.keys() & sys.modules.keys()  # a library may bring another one
@@ -89,16 +94,20 @@ class WarmImports:
             self.ready = load_libraries(config, careful)
         if self.ready.cold != find_cold_reason(config):
             raise ForkRefusedError(self.ready.cold)
-        self._made_folders = list(filter(os.path.isdir, missing))  # such as a relative TRITON_CACHE_DIR
+        # Such as a relative TRITON_CACHE_DIR.
+        self._made_folders = list(filter(os.path.isdir, missing))
         self.read = self.read.union(*READS.values())
         parse_import_actions.cache_clear()
 
     def _read_inputs(self, config: LauncherConfig) -> ImportInputs:
-        if problem := apply_launch(config):
+        problem = apply_launch(config)
+        if problem:
             raise ForkRefusedError(problem)
-        program, libraries = parse_job_program(config), find_job_libraries(config, self._frameworks)
+        program = parse_job_program(config)
+        libraries = find_job_libraries(config, self._frameworks)
         arguments = argv_variables(program.argv if program and libraries else [])
-        folder, relative_paths = describe_current_folder(), describe_relative_paths(os.environ)
+        folder = describe_current_folder()
+        relative_paths = describe_relative_paths(os.environ)
         return ImportInputs(libraries, dict(os.environ), arguments, set(config.secrets), folder, relative_paths, config.command)
 
     def seal(self, tmp: str) -> None:
@@ -107,7 +116,8 @@ class WarmImports:
         records = (self._environment, self._exports, *((self.first_job.environment, self._library_exports) if self.first_job else ()))
         paths.places = [place for place in paths.places if not any(place[0] is record for record in records)]
         names = self.first_job.environment.keys() - {MARK_ROOM, CONTAINER_VARIABLES} if self.first_job else set()
-        if any(key == _TRACER for _, key, _ in paths.places):  # a library keeps a copy of the variables
+        # A library keeps a copy of the variables.
+        if any(key == _TRACER for _, key, _ in paths.places):
             self.read |= names
         if names and (hook := _read_own_site_hook()) is not None:
             self.read |= {name for name in names if not name.startswith("KEEPSTEP_") or name in hook}
@@ -128,11 +138,13 @@ class WarmImports:
         """In a fork, continue as if this job had done the imports. Raises Refused and OSError."""
         self.enter(env, config.cwd)
         if self.first_job is None or self.ready is None:
-            if reason := find_refusal_reason(env, self._environment, self.read):
+            reason = find_refusal_reason(env, self._environment, self.read)
+            if reason:
                 raise ForkRefusedError(reason)
             return
         depends_on_code = any(not reason.endswith(NOT_INHERITED) for reason in self.ready.left_to_ranks.values())
-        names_folder = any(self._paths.cwd in text for text in (*env.values(), *config.command))  # then those paths must not move
+        # Then those paths must not move.
+        names_folder = any(self._paths.cwd in text for text in (*env.values(), *config.command))
         if os.getcwd() != self._paths.cwd and (self.holds_job_files or depends_on_code or names_folder or not self._paths.is_movable):
             raise ForkRefusedError("the imports depend on the folder of another job")
         of_script = _names_in_script(config) | find_argument_variables(env, self._environment, config.command, self.first_job.command)
@@ -153,14 +165,16 @@ class WarmImports:
         if leads_elsewhere and os.getcwd() != self._paths.cwd:
             raise ForkRefusedError(f"{min(leads_elsewhere)} has led the imports to other files")
         exported = {name: job.environment[name] for name in self._exports if name in job.environment}
-        self._compare_variables(job.environment, first.environment | exported, of_script)  # now with the settings of `accelerate launch`
+        # Now with the settings of `accelerate launch`.
+        self._compare_variables(job.environment, first.environment | exported, of_script)
 
     def _compare_variables(self, job: Mapping[str, str], first: dict[str, str], of_script: set[str]) -> None:
         if "PYTHONPATH" in first:  # ``sys.path`` has moved too
             first = first | {"PYTHONPATH": self._paths.translate(first["PYTHONPATH"])}
         if first.get("HOME") == self._paths.tmp:  # as in a container
             first = first | {"HOME": self._paths.translate(first["HOME"])}
-        if names := find_differing_variables(job, first, self.read, of_script):
+        names = find_differing_variables(job, first, self.read, of_script)
+        if names:
             raise ForkRefusedError(f"the imports have seen another {', '.join(names[:5])}")
 
     def enter(self, env: Mapping[str, str], cwd: str) -> None:
@@ -189,14 +203,16 @@ class WarmImports:
             if name == MARK_ROOM:
                 ctypes.memmove(address + len(name) + 1, marks.rjust(MARK_ROOM_BYTES), MARK_ROOM_BYTES)
             elif env.get(name) != value and name not in MAY_DIFFER:
-                ctypes.memmove(address, b"_=".ljust(len(entry)), len(entry))  # readers stop at an empty entry
+                # Readers stop at an empty entry.
+                ctypes.memmove(address, b"_=".ljust(len(entry)), len(entry))
             address += len(entry) + 1
         if marks not in Path("/proc/self/environ").read_bytes():
             raise OSError("/proc does not show the job's marks")
 
     def renew(self) -> None:
         """In a fork, size the thread pools, and draw the random values that no two jobs may share."""
-        for name, setter in self._thread_setters if os.environ.get(THREADS) != "1" else ():  # the import had one
+        # The import had one.
+        for name, setter in self._thread_setters if os.environ.get(THREADS) != "1" else ():
             threads = int(os.environ[THREADS])
             setter(min(threads, len(os.sched_getaffinity(0))) if name in _OPENBLAS else threads)
         for module in sys.modules.keys() & {"multiprocessing", "multiprocess"}:
@@ -238,7 +254,8 @@ def _locate_proc_environment() -> int:
     """Return the address of the memory that /proc shows as our environment."""
     getenv = ctypes.CDLL(None).getenv
     getenv.restype = ctypes.c_void_p
-    shown, key = Path("/proc/self/environ").read_bytes(), f"{MARK_ROOM}=".encode()
+    shown = Path("/proc/self/environ").read_bytes()
+    key = f"{MARK_ROOM}=".encode()
     start = int(getenv(MARK_ROOM.encode())) - shown.index(key) - len(key)
     if ctypes.string_at(start, len(shown)) != shown:
         raise OSError("a site hook has moved the environment")
@@ -266,5 +283,6 @@ def _thread_setters(libraries: set[str]) -> list[tuple[str, Callable[[int], None
             library = ctypes.CDLL(file, os.RTLD_NOLOAD)
             for name, preferred in THREAD_SETTERS.items():
                 if preferred not in os.environ and (setter := getattr(library, name, None)) is not None:
-                    found[ctypes.cast(setter, ctypes.c_void_p).value] = name, setter  # a library also shows those of its dependencies
+                    # A library also shows those of its dependencies.
+                    found[ctypes.cast(setter, ctypes.c_void_p).value] = name, setter
     return list(found.values())

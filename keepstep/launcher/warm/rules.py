@@ -11,22 +11,28 @@ from keepstep.launcher.preload.cold_start import READ_AT_IMPORT
 from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE
 
 THREADS = "OMP_NUM_THREADS"
-# Prefixes of variables that the dynamic loader, the C library, Python or a native library may read while it loads.
+# Prefixes of variables that the dynamic loader, the C library, Python or a native library may read
+# while it loads.
 READ_EARLY = (
     *("LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "TZ", "PYTHON", "OPENSSL_"),
     *("CUDA_", "XLA_", "TPU_", "GRPC_", "GLOG_", "KINETO_", "GOTO_"),
     *READ_AT_IMPORT,
 )
-# A fork applies the first two itself. A GPU runtime reads the others when it starts, which is never before a fork: see
-# ``find_unusable_reason``.
+# A fork applies the first two itself. A GPU runtime reads the others when it starts, which is never
+# before a fork: see ``find_unusable_reason``.
 MAY_DIFFER = (THREADS, "TMPDIR", *NO_GPUS)
-# Libraries read these in native code, in a subprocess or by a scan of all variables, so we do not see it.
+# Libraries read these in native code, in a subprocess or by a scan of all variables, so we do not
+# see it.
 READ_BY_LIBRARIES = ("FSSPEC_", "ARROW_", "JE_", "MIMALLOC_", "RUST_", "RAYON_", "TRITON_", "PATH", "HOME", *NO_GPUS)
 JOB_MARKS = ("KEEPSTEP_GROUP", "KEEPSTEP_AGENT_PID")  # a process with these ends with its job
-BUDGET_SHARE, LEAST_BUDGET_BYTES = 0.1, 4 * 2**30  # of a machine's memory, for all warm launchers of a node
+# Of a machine's memory, for all warm launchers of a node.
+BUDGET_SHARE = 0.1
+LEAST_BUDGET_BYTES = 4 * 2**30
 STUCK_S = 600.0  # for an import
 QUIET_CPU_PERCENT = 50
-ROOMY_MEMORY_PERCENT, SHORT_MEMORY_PERCENT = 75, 90  # in use
+# In use.
+ROOMY_MEMORY_PERCENT = 75
+SHORT_MEMORY_PERCENT = 90
 
 
 def find_refusal_reason(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[str] = ()) -> str | None:
@@ -36,7 +42,8 @@ def find_refusal_reason(job: Mapping[str, str], warm: Mapping[str, str], read: C
     if job.get(OPTIONAL_PATCHES_VARIABLE) == "0":
         return f"{OPTIONAL_PATCHES_VARIABLE} is 0, and warm launchers have applied these patches already"
     different = sorted(name for name in {*job, *warm} if job.get(name) != warm.get(name) and name not in MAY_DIFFER)
-    if early := [name for name in different if name.startswith(READ_EARLY) or name in read]:
+    early = [name for name in different if name.startswith(READ_EARLY) or name in read]
+    if early:
         return f"{', '.join(early[:5])} must be set before the import; to start faster, move that from the job's `env` to the nodes"
     threads = job.get(THREADS, "")
     if not (threads.isascii() and threads.isdecimal() and len(threads) < 5 and int(threads) > 0):
@@ -99,11 +106,13 @@ def choose_launchers_to_end(
     The Unix user that takes the most memory gives way first, so no project can push out the others."""
     if memory_percent >= SHORT_MEMORY_PERCENT:
         return list(running)
-    room, ended = max(LEAST_BUDGET_BYTES, BUDGET_SHARE * machine_bytes), []
+    room = max(LEAST_BUDGET_BYTES, BUDGET_SHARE * machine_bytes)
+    ended = []
     used = Counter[int]()
     for one in running:
         used[one.uid] += one.resident_bytes
-    for one in sorted(running, key=lambda one: (-used[one.uid], one.importing_s > 0, one.used_at), reverse=True):  # a job awaits an import
+    # A job awaits an import.
+    for one in sorted(running, key=lambda one: (-used[one.uid], one.importing_s > 0, one.used_at), reverse=True):
         if one.framework not in allowed or one.importing_s > STUCK_S or one.resident_bytes > room:
             ended.append(one)
         else:

@@ -54,7 +54,11 @@ from keepstep.protocol.messages import (
 from keepstep.protocol.node_files import write_atomically
 from keepstep.system.process_tree import adopt_orphans, end_orphans, read_process_state
 
-LOCK, SOCKET, LOG, LIBRARIES = "lock", "socket", "log", "libraries"  # in its folder
+# In its folder.
+LOCK = "lock"
+SOCKET = "socket"
+LOG = "log"
+LIBRARIES = "libraries"
 RAYLETS = "raylets"  # beside its folder; has an empty file named after each raylet's pid
 CAREFUL = "careful"  # in its folder, if the next start must try each library first
 UNUSABLE = "unusable"  # in its folder, if no job can use it; holds the reason
@@ -91,14 +95,16 @@ def make_home(home: Path) -> None:
 def main() -> None:
     """Run a warm launcher. Its input is the LauncherConfig of the job whose variables and folder it has, or empty for a base launcher."""
     home = Path(sys.argv[2])
-    framework, config = framework_of_home(home), sys.stdin.buffer.read()
+    framework = framework_of_home(home)
+    config = sys.stdin.buffer.read()
     with open(os.devnull) as nothing:
         os.dup2(nothing.fileno(), 0)
     by_site_hook = find_preload_problem(framework)  # the fork below would hide it
     lock, in_use = _detach(home)
     _give_up_if(by_site_hook, home)
     with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")  # when memory runs out, it goes before any rank
+        # When memory runs out, it goes before any rank.
+        Path("/proc/self/oom_score_adj").write_text("1000")
     reset_signals()
     gc.disable()
     imports = WarmImports(framework)
@@ -162,7 +168,8 @@ def _fork_launcher(agent: socket.socket, imports: WarmImports, request: StartLau
         imports.show_marks(request.env)
     adopt_orphans()
     reaper = os.getpid()
-    if launcher := os.fork():
+    launcher = os.fork()
+    if launcher:
         _reap(agent, launcher)
     os.close(in_use)
     os.setsid()
@@ -238,13 +245,15 @@ def _wait_for_agent(home: Path, listener: socket.socket) -> bool:
     deadline = time.monotonic() + PACKAGE_CHECK_S
     while (left_s := deadline - time.monotonic()) > 0:
         pids = (int(file.name) for file in home.with_name(RAYLETS).glob("*"))
-        if (raylet := next((pid for pid in pids if read_process_state(pid) not in (None, "Z")), None)) is None:
+        raylet = next((pid for pid in pids if read_process_state(pid) not in (None, "Z")), None)
+        if raylet is None:
             shutil.rmtree(home, ignore_errors=True)
             os._exit(0)
         try:
             watched = [os.pidfd_open(raylet)]
         except (AttributeError, OSError):
-            watched, left_s = [], NODE_CHECK_S
+            watched = []
+            left_s = NODE_CHECK_S
         readable = select.select([listener.fileno(), *watched], [], [], left_s)[0]
         for descriptor in watched:
             os.close(descriptor)

@@ -9,7 +9,8 @@ import traceback
 from keepstep.patches.patch import PatchMismatch
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
-# Native code has no frames. So the errors of GPUs, peers, disks and memory seem to arise in whatever line has called it.
+# Native code has no frames. So the errors of GPUs, peers, disks and memory seem to arise in
+# whatever line has called it.
 _PROGRAMMING_ERRORS = (
     ArithmeticError,
     AssertionError,

@@ -23,7 +23,8 @@ from keepstep.rank.reporting.crashes import is_crash
 
 TRACEBACK_BYTES = 16_384
 MESSAGE_CHARACTERS = 4096
-CHILD_FAILED = ("CalledProcessError", "ChildFailedError")  # these only repeat that a subprocess has failed
+# These only repeat that a subprocess has failed.
+CHILD_FAILED = ("CalledProcessError", "ChildFailedError")
 
 
 def write_error(path: Path, report_error: ErrorReport) -> None:
@@ -37,14 +38,16 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
     known = json.loads(facts)
     mask = SecretMask(*([environment[name] for name in known[kind]] for kind in ("secret", "doubtful")))
     files = NodeFiles(Path(known["shm"]))
-    with contextlib.suppress(OSError, ValueError):  # the folder is gone; the agent still sees the exit code
+    # The folder is gone; the agent still sees the exit code.
+    with contextlib.suppress(OSError, ValueError):
         status_page = StatusPage.open(files.status_page(known["rank"]))
         status = status_page.read()
         if status.failed_at is not None:  # keep the first error of a rank
             return
         handled = error.__context__ if isinstance(error, SystemExit) else None
         report = describe_error(handled or error, known["cwd"], mask)
-        if handled is not None and find_fault(report.message) is None:  # only a GPU's error says more than the script's exit code
+        # Only a GPU's error says more than the script's exit code.
+        if handled is not None and find_fault(report.message) is None:
             return
         # Frameworks have many words for a missing GPU, and most sound like the user's mistake.
         if status.first_step_at is None and not isinstance(error, GpusMissing) and (problem := find_node_problem()):

@@ -28,7 +28,8 @@ CHUNK = 1 << 16  # elements
 MAX_PATHS = 200  # per part; further values share one fingerprint
 MAX_FINGERPRINTS = 2_000_000  # of a trial; 64 ranks with 60 paths write 384,000 in 100 steps
 LONGEST_LINE = 4 * LINE_BYTES  # that is read; a single long path can exceed LINE_BYTES
-_VARIABLE = re.compile(r"[0-9]+|\{.*\}")  # in keys: numbers, and the settings by which Lightning names a callback
+# In keys: numbers, and the settings by which Lightning names a callback.
+_VARIABLE = re.compile(r"[0-9]+|\{.*\}")
 
 
 class FingerprintKind(StrEnum):
@@ -86,7 +87,8 @@ def _leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple[str,
     elif isinstance(node, list | tuple):
         for item in node:
             yield from _leaves(item, f"{path}/*", folders)
-    elif isinstance(node, str) and (records := _json_lines(node)):  # such as a trainer's log history, with its times
+    elif isinstance(node, str) and (records := _json_lines(node)):
+        # Such as a trainer's log history, with its times.
         yield from _leaves(records, path, folders)
     else:
         yield path, _strip_folders(node, folders) if isinstance(node, str) else node
@@ -115,7 +117,9 @@ class _FingerprintBuilder:
     """Adds up values to one fingerprint."""
 
     def __init__(self, kind: FingerprintKind) -> None:
-        self._kind, self._hash, self._sketch = kind, xxhash.xxh3_64(), np.zeros(0 if kind is FingerprintKind.DISCRETE else BUCKETS)
+        self._kind = kind
+        self._hash = xxhash.xxh3_64()
+        self._sketch = np.zeros(0 if kind is FingerprintKind.DISCRETE else BUCKETS)
         self._count = 0  # of the numbers in the sketch
         self._values: set[str | None] = set()
 
@@ -151,7 +155,8 @@ def _chunks(array: Any) -> Iterator[Any]:
     """Yield the elements as contiguous NumPy arrays of at most CHUNK, without loss."""
     if is_torch_tensor(array):
         array = array.detach().cpu()
-        array = (array.float() if array.is_floating_point() and array.element_size() < 4 else array).numpy()  # NumPy has no bfloat16
+        # NumPy has no bfloat16.
+        array = (array.float() if array.is_floating_point() and array.element_size() < 4 else array).numpy()
     flat = np.ascontiguousarray(array).reshape(-1)
     for start in range(0, len(flat), CHUNK):
         yield flat[start : start + CHUNK]

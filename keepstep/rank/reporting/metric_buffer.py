@@ -39,7 +39,8 @@ class MetricBuffer:
     def __init__(
         self, shm: Path, generation: int, warn: Callable[[str, str], None], continues: bool = False, is_last_rank: bool = False
     ) -> None:
-        self._path, self._warn = NodeFiles(shm).metrics(generation, is_last_rank), warn
+        self._path = NodeFiles(shm).metrics(generation, is_last_rank)
+        self._warn = warn
         self._numbers: dict[str, int] = {}
         self._descriptor: int | None = None
         self._reserved = self._step = 0
@@ -50,7 +51,11 @@ class MetricBuffer:
         if step <= self._step or not self._make_room(step, len(values)):
             return
         self._step = step
-        written, numbers, memory, pack, size = self._header[WRITTEN], self._numbers, self._memory, VALUE.pack_into, VALUE.size
+        written = self._header[WRITTEN]
+        numbers = self._numbers
+        memory = self._memory
+        pack = VALUE.pack_into
+        size = VALUE.size
         for name, value in values.items():
             if name in numbers or self._add_name(name):
                 pack(memory, VALUES_AT + written % CAPACITY * size, step, at, numbers[name], value)
@@ -82,11 +87,14 @@ class MetricBuffer:
         self._reserved += GROWTH
 
     def _add_name(self, name: str) -> bool:
-        number, text = len(self._numbers), name.encode("utf-8", "replace")
-        if number == MAX_NAMES or len(text) > MAX_NAME_BYTES:  # a shortened name could hold half a secret, which we could not mask
+        number = len(self._numbers)
+        text = name.encode("utf-8", "replace")
+        # A shortened name could hold half a secret, which we could not mask.
+        if number == MAX_NAMES or len(text) > MAX_NAME_BYTES:
             return self._refuse("names")
         NAME.pack_into(self._memory, HEADER.size + number * NAME.size, text)
-        self._numbers[name], self._header[NAMES] = number, number + 1
+        self._numbers[name] = number
+        self._header[NAMES] = number + 1
         return True
 
     def _refuse(self, key: str) -> bool:

@@ -31,11 +31,15 @@ class MetricPublisher:
     It covers all steps only after ``settle``."""
 
     def __init__(self, status_page: StatusPage, history: MetricBuffer | None, queue: DeviceQueue | None = None) -> None:
-        self._status_page, self._history, self._queue = status_page, history, queue
+        self._status_page = status_page
+        self._history = history
+        self._queue = queue
         self._pending: deque[tuple[int, float, MetricValues]] = deque()  # step, Unix time, values
         self._lock = threading.RLock()  # any thread may enter a phase
-        self._first_nonfinite: dict[str, int] = {}  # metric -> first non-finite step of this generation
-        self._nonfinite_steps: tuple[int, ...] = ()  # steps of the first reports of the current non-finite series
+        # Metric -> first non-finite step of this generation.
+        self._first_nonfinite: dict[str, int] = {}
+        # Steps of the first reports of the current non-finite series.
+        self._nonfinite_steps: tuple[int, ...] = ()
         self.nonfinite_since = 0
 
     def publish(self, step: int, values: Mapping[str, Any]) -> None:
@@ -55,7 +59,8 @@ class MetricPublisher:
     def settle(self) -> None:
         """Wait for the values of all steps, and publish them."""
         with self._lock:
-            for _, _, metrics in reversed(self._pending):  # once the newest has arrived, the others usually have too
+            # Once the newest has arrived, the others usually have too.
+            for _, _, metrics in reversed(self._pending):
                 for value in _iter_pending_values(metrics):
                     value.wait()
             self.publish_arrived()
@@ -106,7 +111,8 @@ def _iter_pending_values(metrics: MetricValues) -> Iterator[LateValue]:
 
 def _to_float(name: str, value: Any) -> float:
     try:
-        # float("1") would accept text. For a longer tensor, torch raises the same type of error as for a broken GPU.
+        # float("1") would accept text. For a longer tensor, torch raises the same type of error as
+        # for a broken GPU.
         if isinstance(value, str | bytes) or (hasattr(value, "numel") and value.numel() != 1):
             raise TypeError(value)
         return float(value.item() if hasattr(value, "item") else value)

@@ -29,7 +29,8 @@ class RankReporter:
     def __init__(self, environment: RankConfig) -> None:
         self._environment = environment
         self.status_page = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank)) if environment.shm else None
-        self.earlier = self.status_page.read() if self.status_page else None  # an earlier process of this rank may have run a stage
+        # An earlier process of this rank may have run a stage.
+        self.earlier = self.status_page.read() if self.status_page else None
         self.metrics: MetricPublisher | None = None
         self.tracer: StepTracer | None = None
         self.queue: DeviceQueue | None = None
@@ -41,16 +42,19 @@ class RankReporter:
 
     def begin(self, framework: FrameworkAdapter, job_steps: int, parts: Callable[[], dict[str, Any]]) -> None:
         """Start measuring, and show the agent that this process reports steps. ``parts`` returns those of the current stage."""
-        shm, place = self._environment.shm, self._environment.place
+        shm = self._environment.shm
+        place = self._environment.place
         if self.status_page and shm:
             warn = partial(self.warn, EventReason.RECORD_INCOMPLETE)
-            has_curves = place.rank in (0, place.world_size - 1)  # in a pipeline, the last rank has the loss
+            # In a pipeline, the last rank has the loss.
+            has_curves = place.rank in (0, place.world_size - 1)
             history = MetricBuffer(shm, place.generation, warn, job_steps > 0, place.rank > 0) if has_curves else None
             self.queue = framework.queue
             self.metrics = MetricPublisher(self.status_page, history, self.queue)
             self.tracer = StepTracer(framework, self.status_page, NodeFiles(shm).trace(place.rank))
             if self._environment.trial:
-                from keepstep.rank.reporting.trial_tracer import TrialTracer  # other jobs never load it
+                # Other jobs never load it.
+                from keepstep.rank.reporting.trial_tracer import TrialTracer
 
                 self.tracer = tracer = TrialTracer(framework, self.status_page, self._environment, parts, job_steps)
                 self._step_times = tracer.step_times
@@ -96,7 +100,8 @@ class RankReporter:
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[None]:
         self.settle_metrics()  # the next step may be hours away
-        before, begun = self.current_phase, time.perf_counter()
+        before = self.current_phase
+        begun = time.perf_counter()
         self.set_phase(RankPhase(name))
         try:
             yield

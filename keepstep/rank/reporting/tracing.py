@@ -23,7 +23,9 @@ NO_PROFILER = "the script uses no framework with a profiler. KeepStep can profil
 
 class StepTracer:
     def __init__(self, framework: FrameworkAdapter, status_page: StatusPage, folder: Path) -> None:
-        self._framework, self._status_page, self._folder = framework, status_page, folder
+        self._framework = framework
+        self._status_page = status_page
+        self._folder = folder
         self._profiler = contextlib.ExitStack()
         self._steps: int | None = None  # traced so far; None: the profiler is off
         self._thread: int | None = None  # the one that started the profiler
@@ -73,4 +75,5 @@ class StepTracer:
     def _answer(self, problem: str | None) -> None:
         with contextlib.suppress(OSError):
             (self._folder / RESULT).write_text(json.dumps([self._steps or 0, problem]))
-        self._steps, self._status_page.trace_request = None, False
+        self._steps = None
+        self._status_page.trace_request = False

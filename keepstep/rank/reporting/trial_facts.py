@@ -26,11 +26,14 @@ class TrialFactsLogger:
     """``parts`` returns those of the current stage."""
 
     def __init__(self, framework: FrameworkAdapter, world_size: int, parts: Callable[[], dict[str, Any]]) -> None:
-        self._framework, self._world_size, self._parts = framework, world_size, parts
+        self._framework = framework
+        self._world_size = world_size
+        self._parts = parts
         self._known = TrialFacts()
         self._steps = 0
         self._hooks = contextlib.ExitStack()
-        self._fetched: list[Any] = []  # the source of each batch in this step: a ``Batches``, or a DataLoader's batch sampler
+        # The source of each batch in this step: a ``Batches``, or a DataLoader's batch sampler.
+        self._fetched: list[Any] = []
         self._samples: Counter[int | None] = Counter()  # steps by their number of samples
 
     def step_finished(self) -> None:
@@ -62,7 +65,8 @@ class TrialFactsLogger:
         return self._framework.gradient_bytes(self._parts())
 
     def _follow_sources(self) -> None:
-        if module := sys.modules.get("torch.utils.data.dataloader"):
+        module = sys.modules.get("torch.utils.data.dataloader")
+        if module:
             BATCH_SIZES.check(dataloader=module)
             counting = partial(self._counting, lambda iterator: getattr(iterator, "_index_sampler", None))
             self._hooks.push(BATCH_SIZES.decorate(module._BaseDataLoaderIter, __next__=counting))
@@ -80,17 +84,20 @@ class TrialFactsLogger:
 
     def _global_batch(self) -> int | None:
         """Return the samples that most steps have fetched. Others may include an evaluation, or the end of an epoch."""
-        fetched, self._fetched = self._fetched, []
+        fetched = self._fetched
+        self._fetched = []
         fetched = [
             each for each in fetched if not isinstance_by_name(each, "keepstep.frameworks.pytorch.loaders.batches_loader._BatchSampler")
         ]  # ``Batches`` counts
-        size = self._batch_size(fetched[0]) if len(set(map(id, fetched))) == 1 else None  # of several sources, one may validate
+        # Of several sources, one may validate.
+        size = self._batch_size(fetched[0]) if len(set(map(id, fetched))) == 1 else None
         self._samples[size and size * len(fetched)] += 1
         ((samples, steps),) = self._samples.most_common(1)
         return samples if steps >= 2 and 2 * steps > self._samples.total() else None
 
     def _batch_size(self, source: Any) -> int | None:
-        if isinstance(source, Batches):  # if it serves one of several ranks, the others may have the same samples or their own
+        # If it serves one of several ranks, the others may have the same samples or their own.
+        if isinstance(source, Batches):
             return int(source.batch_size) if source.world_size > 1 or self._world_size == 1 else None
         from keepstep.frameworks.pytorch.monitoring.sizes import global_batch_size
 

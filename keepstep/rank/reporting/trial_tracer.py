@@ -24,8 +24,10 @@ from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.reporting.tracing import StepTracer
 from keepstep.rank.reporting.trial_facts import TrialFactsLogger
 
-# Steps of this process. In the one before FIRST and the one after LAST, ranks wait for each other's profiler.
-FIRST, LAST = 3, 7
+# Steps of this process. In the one before FIRST and the one after LAST, ranks wait for each other's
+# profiler.
+FIRST = 3
+LAST = 7
 FEWEST_PROFILED = 3  # if the profile has to end early
 SHORTEST_TRIAL = 15  # steps
 
@@ -41,7 +43,8 @@ class TrialTracer(StepTracer):
         parts: Callable[[], dict[str, Any]],
         job_steps: int,
     ) -> None:
-        trial, place = environment.trial, environment.place
+        trial = environment.trial
+        place = environment.place
         assert trial is not None
         assert environment.shm is not None
         super().__init__(framework, status_page, NodeFiles(environment.shm).trace(place.rank))
@@ -49,7 +52,8 @@ class TrialTracer(StepTracer):
         measures_speed = not (trial.fingerprints or trial.pauses or environment.role) and trial.last_step - job_steps >= SHORTEST_TRIAL
         self._wants_profile = measures_speed
         self._finished = 0
-        self._recording, self._mark = contextlib.ExitStack(), contextlib.ExitStack()
+        self._recording = contextlib.ExitStack()
+        self._mark = contextlib.ExitStack()
         self._trace: tempfile.TemporaryDirectory[str] | None = None  # while the profiler runs
         self._share: float | None = None
 
@@ -93,7 +97,8 @@ class TrialTracer(StepTracer):
             self._mark.enter_context(self._framework.step_mark())
 
     def _evaluate(self) -> None:
-        trace, self._trace = self._trace, None
+        trace = self._trace
+        self._trace = None
         assert trace is not None
         with self._announced(), trace as folder:
             self._recording.close()

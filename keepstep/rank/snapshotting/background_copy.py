@@ -46,12 +46,15 @@ class BackgroundCopier:
         self._on_probation: tuple[int, MutationGuard] | None = None  # with its step
         self._split: SteadySplit | None = None  # of the newest flight
         self._blocks_once = False
-        self._sized_for: int | None = None  # the writer's ``shape_changes`` when the state was too small
+        # The writer's ``shape_changes`` when the state was too small.
+        self._sized_for: int | None = None
         self._devices: set[Any] = set()
         self._streams: set[Any] = set()  # that have changed the tensors since the last flight
         self._holds: deque[tuple[Any, Any]] = deque(maxlen=64)  # events around the waits of streams
         self._hooks: ExitStack | None = None
-        self._process, self._lock = os.getpid(), threading.RLock()  # a signal handler may use ``.data``
+        # A signal handler may use ``.data``.
+        self._process = os.getpid()
+        self._lock = threading.RLock()
         self.before_change = STOPWATCH.timed(CHECKPOINT, self._before_change)
 
     def steady(self, parts: dict[str, Any], shape_changes: int) -> OptimizerTensors | None:
@@ -64,7 +67,8 @@ class BackgroundCopier:
         owned = self._framework.steady(parts)
         self.is_large = self.is_large or (owned is not None and sum(tensor.nbytes for tensor in owned.tensors) >= self._threshold)
         self._sized_for = None if self.is_large else shape_changes
-        blocks, self._blocks_once = self._blocks_once, False
+        blocks = self._blocks_once
+        self._blocks_once = False
         return owned if self.is_large and not blocks else None
 
     def start(self, draft: SnapshotDraft, owned: OptimizerTensors, commit: Callable[[], None]) -> bool:
@@ -83,7 +87,8 @@ class BackgroundCopier:
             with sys.modules["torch"].no_grad():
                 steady = MutationGuard(self._split, draft.arrays, owned, whole)
                 self.flight = AsyncCopy(draft, steady, commit, self._thread)
-        except RuntimeError:  # out of memory or threads. A broken device fails in the blocking copy too
+        except RuntimeError:
+            # Out of memory or threads. A broken device fails in the blocking copy too.
             return False
         self.is_typical = not whole
         self._on_probation = (draft.header.step, steady) if self._probation else None
@@ -95,17 +100,20 @@ class BackgroundCopier:
         for device in devices - self._devices:
             accelerator.synchronize(device)  # we don't know yet on which streams the script updates
         self._devices = self._devices | devices
-        streams, self._streams = self._streams, set()
+        streams = self._streams
+        self._streams = set()
         for stream in streams:
             if stream != (current := accelerator.current_stream(stream.device)):
                 current.wait_stream(stream)
 
     def wait_for_copy(self) -> AsyncCopy | None:
         """Wait for the flight to end, and return it if there is one."""
-        if (flight := self.flight) is None or os.getpid() != self._process:
+        flight = self.flight
+        if flight is None or os.getpid() != self._process:
             return None
         flight.join()
-        self.flight, step = None, flight.draft.header.step
+        self.flight = None
+        step = flight.draft.header.step
         if flight.changed:
             self._changed(flight.changed, step)
         elif isinstance(flight.error, OSError):  # a blocking copy knows what to do without memory
@@ -136,30 +144,35 @@ class BackgroundCopier:
         if self._hooks is None or os.getpid() != self._process:
             return
         self._streams.update(() if self.problem else self._current_streams())
-        if flight := self.flight:
+        flight = self.flight
+        if flight:
             flight.wait()
         self._examine(counts=True)
 
     def before_use(self, start: int, end: int) -> None:
-        if (flight := self.flight) and os.getpid() == self._process and flight.reads(start, end):
+        flight = self.flight
+        if flight and os.getpid() == self._process and flight.reads(start, end):
             flight.join()
 
     def before_capture(self) -> None:
         if os.getpid() == self._process:
-            if flight := self.flight:
+            flight = self.flight
+            if flight:
                 flight.join()
             self._examine(counts=False)
 
     def _examine(self, counts: bool) -> None:
         """Compare the tensors on probation with what they were in ``run.step``. ``counts``: an update follows."""
         with self._lock:
-            examined, self._on_probation = self._on_probation, None
+            examined = self._on_probation
+            self._on_probation = None
             if examined is None:
                 return
             if self.flight:
                 self.flight.join()
             with suppress(RuntimeError):  # then the probation goes on
-                if path := examined[1].change(self._current_streams()):
+                path = examined[1].change(self._current_streams())
+                if path:
                     self._changed(path, examined[0])
                 self._probation -= counts
 

@@ -25,14 +25,18 @@ FREED = "the array's memory was freed"
 
 
 OTHER_VALUES = "the values beside the arrays, such as the learning rate"
-_UNREADABLE = (*CAPTURE_ERRORS, PatchMismatch, RuntimeError, OSError)  # a comparison never ends training; the next snapshot reports these
+# A comparison never ends training; the next snapshot reports these.
+_UNREADABLE = (*CAPTURE_ERRORS, PatchMismatch, RuntimeError, OSError)
 
 
 class ReplicaDigester:
     """The replica of one stage."""
 
     def __init__(self, environment: RankConfig, framework: FrameworkAdapter, stage: TrainingStage) -> None:
-        self._shm, self._place, self._framework, self._stage = environment.shm, environment.place, framework, stage
+        self._shm = environment.shm
+        self._place = environment.place
+        self._framework = framework
+        self._stage = stage
         self._separation = self._shm and NodeFiles(self._shm).separate_replicas()
         self._exists = self._place.world_size > 1
         self.separate_from: int | None = None  # see ``ReplicaDigest``
@@ -59,7 +63,8 @@ class ReplicaDigester:
             self.separate_from = self._stage.job_steps
         own.has_own_replica |= self.separate_from is not None
         if not (self._exists or self._published) and self._stage.stepped and self._is_separation_ordered():
-            with contextlib.suppress(OSError):  # the order was meant for an earlier stage, but all checkpoints wait for an answer
+            # The order was meant for an earlier stage, but all checkpoints wait for an answer.
+            with contextlib.suppress(OSError):
                 self._announce({}, DigestOccasion.TRAINING, 0, self._stage.job_steps)
 
     def _is_separation_ordered(self) -> bool:
@@ -97,7 +102,8 @@ class ReplicaDigester:
 
     def _announce(self, arrays: ArrayDigests, occasion: DigestOccasion, fingerprinted: int, separate_from: int | None) -> None:
         assert self._shm is not None
-        step, start = self._stage.job_steps, self._stage.steps_elsewhere or 0
+        step = self._stage.job_steps
+        start = self._stage.steps_elsewhere or 0
         value = digest_bytes(json.dumps(arrays).encode())
         self._published = ReplicaDigest(self._place.generation, step, value, occasion, fingerprinted, separate_from, start)
         publish_digest(self._shm, self._place.rank, self._published, arrays)
@@ -128,11 +134,13 @@ def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], in
 def _digest_on_host(array: Any) -> int:
     import numpy as np
 
-    if is_torch_tensor(array) and not array.untyped_storage().nbytes():  # a view with an offset still has an address
+    # A view with an offset still has an address.
+    if is_torch_tensor(array) and not array.untyped_storage().nbytes():
         raise ValueError(FREED)
     if is_torch_tensor(array) and (data := host_bytes(array)):
         return digest_bytes(data)
     dense = array.detach().cpu().resolve_neg().contiguous() if is_torch_tensor(array) else np.ascontiguousarray(array)
-    if not (data := host_bytes(dense)):
+    data = host_bytes(dense)
+    if not data:
         raise ValueError(FREED)
     return digest_bytes(data)

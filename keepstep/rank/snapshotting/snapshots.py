@@ -72,11 +72,16 @@ class StageSnapshotter:
         agreement: RankAgreement,
         reporter: RankReporter,
     ) -> None:
-        self._environment, self._framework, self._stages, self._stage = environment, framework, stages, stage
-        self._agreement, self._reporter = agreement, reporter
+        self._environment = environment
+        self._framework = framework
+        self._stages = stages
+        self._stage = stage
+        self._agreement = agreement
+        self._reporter = reporter
         self.writer: SnapshotWriter | None = None
         self.interval = SnapshotInterval(environment.snapshot_every, agreed=agreement.common)
-        self.newest_step = self.regular_step = 0  # the job's steps of this stage's newest snapshot, and of its loop's newest
+        # The job's steps of this stage's newest snapshot, and of its loop's newest.
+        self.newest_step = self.regular_step = 0
         self.overdue = False  # a snapshot was due while ranks were out of step
         self.is_optional = False  # training goes on if not even the first one fits
         self.is_guarded = False  # a trainer steps down if its state cannot be saved
@@ -88,9 +93,12 @@ class StageSnapshotter:
         self.verifier = ResumeVerifier(environment, framework, stage, reporter.status_page)
         self._replica = ReplicaDigester(environment, framework, stage)
         self._start_s = 0.0  # that it took to start the copy in the background
-        self._resumed_at: int | None = None  # the first step after a restart that has kept the interval
-        self._reached_step = 0  # of the newest state from before the restart; steps up to it are repeated on purpose
-        self._may_be_held = False  # the agent pins that state until all ranks have given their verdict
+        # The first step after a restart that has kept the interval.
+        self._resumed_at: int | None = None
+        # Of the newest state from before the restart; steps up to it are repeated on purpose.
+        self._reached_step = 0
+        # The agent pins that state until all ranks have given their verdict.
+        self._may_be_held = False
 
     @property
     def is_repeating(self) -> bool:
@@ -98,12 +106,15 @@ class StageSnapshotter:
         return self._stage.stepped and self._stage.job_steps < self._reached_step
 
     def open_writer(self, is_resumed: bool) -> None:
-        environment, restore, step = self._environment, self._environment.restore, self._stage.job_steps
+        environment = self._environment
+        restore = self._environment.restore
+        step = self._stage.job_steps
         assert environment.shm is not None
         if is_resumed and restore and restore.step == step:
             step = self._reached_step = restore.newest_step or step
             self._may_be_held = True
-        elif restore and step < (restore.newest_step or 0):  # a new writer would discard that step, from which the ranks now restart
+        elif restore and step < (restore.newest_step or 0):
+            # A new writer would discard that step, from which the ranks now restart.
             raise RepeatUnfinished(f"the script began another stage before it had repeated step {restore.newest_step}")
         self.writer = SnapshotWriter(environment.shm, environment.place, step, environment.neighbor)
 
@@ -123,7 +134,8 @@ class StageSnapshotter:
             if step > LAG_STEPS and (is_decision_step(step - LAG_STEPS) or step - LAG_STEPS == self._resumed_at):
                 self._undecided_step = step - LAG_STEPS
             if self._undecided_step is not None and (every := self._agreement.interval(self._undecided_step)):
-                self.interval.every, self._undecided_step = every, None
+                self.interval.every = every
+                self._undecided_step = None
 
     def take_if_due(self) -> None:
         """Call it after each step. Raises NoRoomForSnapshots."""
@@ -131,16 +143,21 @@ class StageSnapshotter:
             return
         if self.writer.has_removed_slots:
             self.wait_for_copy()
-        stage, status_page, every = self._stage, self._reporter.status_page, self._environment.every_steps
+        stage = self._stage
+        status_page = self._reporter.status_page
+        every = self._environment.every_steps
         assert status_page is not None
         self._replica.step_finished()
-        step, flight = stage.job_steps, self.background.flight
-        if step == self._reached_step == self.writer.newest:  # the snapshot from before the restart serves this stage
+        step = stage.job_steps
+        flight = self.background.flight
+        # The snapshot from before the restart serves this stage.
+        if step == self._reached_step == self.writer.newest:
             self.newest_step = self.regular_step = step
             return
         if step < self._reached_step:
             return
-        if flight and (flight.has_ended or flight.draft.header.pinned):  # the coordinator gives up on a pin that is two steps late
+        # The coordinator gives up on a pin that is two steps late.
+        if flight and (flight.has_ended or flight.draft.header.pinned):
             self.wait_for_copy()
         if not self.background.flight:
             self.writer.tend((every is not None and -step % every <= PIN_LEAD) or status_page.checkpoint_request >= step)
@@ -151,10 +168,12 @@ class StageSnapshotter:
         if stage.delays_snapshot:
             self.overdue |= self._agreement.stop_at == step
             return
-        verdict, stops = self.writer.verdict(), self._agreement.stop_at == step
+        verdict = self.writer.verdict()
+        stops = self._agreement.stop_at == step
         due = self.overdue or (verdict is not None and is_behind(verdict, step, self.interval.every))
         due = due or self._is_before_last(step, status_page.pause_request)
-        # Ranks that do not wait for each other may be steps apart, and no step would be complete on all. Then only pinned snapshots help.
+        # Ranks that do not wait for each other may be steps apart, and no step would be complete on
+        # all. Then only pinned snapshots help.
         due = due and not self._framework.ranks_may_drift(stage.parts) and not stage.feeds.may_clear_up()
         if pin or stops or due:
             self.overdue = False
@@ -162,7 +181,8 @@ class StageSnapshotter:
             try:
                 self._take(pin or (stops and verdict is not None), is_regular=True, is_last=stops)
             except NoRoomForSnapshots as error:
-                has_grown = self._replica.separate_from is not None  # by our own choice, which must not end the job
+                # By our own choice, which must not end the job.
+                has_grown = self._replica.separate_from is not None
                 if self._environment.unprotected or has_grown or (self.is_optional and not self.newest_step):
                     self._give_up(error)
                     publish_protection(self._environment, NO_ROOM)
@@ -186,7 +206,8 @@ class StageSnapshotter:
 
     def _is_staged(self) -> bool:
         """Whether the restored checkpoint still takes memory. The agent frees that soon after the first step."""
-        restore, shm = self._environment.restore, self._environment.shm
+        restore = self._environment.restore
+        shm = self._environment.shm
         return bool(shm and restore and restore.staged and (shm / restore.staged).exists())
 
     def take(self, pin: bool, is_regular: bool = True, is_final: bool = False) -> None:
@@ -194,10 +215,12 @@ class StageSnapshotter:
 
         ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step.
         ``is_final``: no resume will repeat the step, so it must get a slot."""
-        writer, step = self.writer, self._stage.job_steps
+        writer = self.writer
+        step = self._stage.job_steps
         assert writer is not None
         self.wait_for_copy()
-        if self._reporter.current_phase is RankPhase.SAVE and not is_final:  # elsewhere, a long wait would count as a hang
+        # Elsewhere, a long wait would count as a hang.
+        if self._reporter.current_phase is RankPhase.SAVE and not is_final:
             writer.await_slot(self._reached_step)
         try:
             self._take(pin, is_regular, is_last=True)
@@ -228,11 +251,14 @@ class StageSnapshotter:
 
     def wait_for_copy(self) -> None:
         """Wait for the copy in the background, if there is one, and undo a cleaning. Only then is ``writer`` up to date."""
-        if flight := self.background.wait_for_copy():
+        flight = self.background.wait_for_copy()
+        if flight:
             assert self.writer is not None
             if self.writer.newest == (step := flight.draft.header.step):
                 self.newest_step = self.regular_step = step
-            else:  # scripts like to swap their weights for an evaluation just when a checkpoint is due
+            else:
+                # Scripts like to swap their weights for an evaluation just when a checkpoint is
+                # due.
                 self._pin_overdue |= flight.draft.header.pinned
             if flight.download:
                 self.interval.observe_backlog(flight.backlog_s)
@@ -258,7 +284,8 @@ class StageSnapshotter:
             return
         if self.is_guarded and self._agreement.abandonment(self._stages.begun):
             self.probe()  # this rank may know the cause too
-            raise StateError("the log of another rank says why")  # more snapshots would overwrite the last one that all ranks have
+            # More snapshots would overwrite the last one that all ranks have.
+            raise StateError("the log of another rank says why")
         if is_last:
             self.verifier.sample_weights()
         else:
@@ -271,13 +298,15 @@ class StageSnapshotter:
             return
         if self._reporter.queue:
             self._drain()
-            self._reporter.settle_metrics()  # a restart from this snapshot never reports these steps again
+            # A restart from this snapshot never reports these steps again.
+            self._reporter.settle_metrics()
         self.verifier.store_sketches()
         self._save(pin, is_regular, is_last)
 
     def _await_release(self, writer: SnapshotWriter) -> None:
         """A rank pins one step at a time, so the held one would cost this checkpoint. Wait once, if it is about to be released."""
-        shm, place = self._environment.shm, self._environment.place
+        shm = self._environment.shm
+        place = self._environment.place
         assert shm is not None
         verdict = read_verdict(shm, place.rank, place.generation)
         self._may_be_held = verdict is None
@@ -296,7 +325,9 @@ class StageSnapshotter:
     @_without_gc()
     def _start(self, pin: bool, owned: OptimizerTensors, begun: float) -> bool:
         """Start a copy in the background. Return False if the snapshot must block."""
-        writer, metrics, step = self.writer, self._reporter.metrics, self._stage.job_steps
+        writer = self.writer
+        metrics = self._reporter.metrics
+        step = self._stage.job_steps
         assert writer is not None
         assert metrics is not None
         shared, own = self._capture()
@@ -316,7 +347,9 @@ class StageSnapshotter:
     @partial(STOPWATCH.timed, CHECKPOINT)
     @_without_gc()
     def _save(self, pin: bool, is_regular: bool, is_last: bool) -> None:
-        stage, writer, begun = self._stage, self.writer, time.perf_counter()
+        stage = self._stage
+        writer = self.writer
+        begun = time.perf_counter()
         assert writer is not None
         shared, own = self._capture()
         with self._room():
@@ -342,7 +375,9 @@ class StageSnapshotter:
 
     def _check(self, shared: dict[str, Any], own: RankLocalState) -> None:
         """Warn about what a snapshot has revealed."""
-        stage, writer, shm = self._stage, self.writer, self._environment.shm
+        stage = self._stage
+        writer = self.writer
+        shm = self._environment.shm
         assert writer is not None
         assert shm is not None
         if writer.shape_changes != self._shape_changes:
@@ -354,13 +389,16 @@ class StageSnapshotter:
         if writer.limit < self._slots:
             slots = self._slots = writer.limit
             self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, str(slots), shortage_warning(slots, writer.size, shm))
-        if stage.watch and self._reporter.current_phase is RankPhase.STEP:  # otherwise the script has left its loop
+        # Otherwise the script has left its loop.
+        if stage.watch and self._reporter.current_phase is RankPhase.STEP:
             stage.watch.look_if_due(stage.steps, stage.parts, (shared, own))
 
     @contextlib.contextmanager
     def _room(self) -> Iterator[None]:
         """Raise NoRoomForSnapshots if the writer finds no memory."""
-        writer, shm, failure = self.writer, self._environment.shm, None
+        writer = self.writer
+        shm = self._environment.shm
+        failure = None
         assert writer is not None
         assert shm is not None
         try:
@@ -376,7 +414,8 @@ class StageSnapshotter:
 
 def _commit(writer: SnapshotWriter, draft: SnapshotDraft, metrics: MetricPublisher, verifier: ResumeVerifier, nonfinite_since: int) -> None:
     """Commit a copy in its thread, unless metrics that arrived meanwhile contradict it."""
-    metrics.settle_until(draft.header.step)  # a restart from this snapshot never reports these steps again
+    # A restart from this snapshot never reports these steps again.
+    metrics.settle_until(draft.header.step)
     verifier.store_sketches()
     if metrics.nonfinite_since == nonfinite_since:
         writer.commit(draft)

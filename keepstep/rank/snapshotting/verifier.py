@@ -68,7 +68,9 @@ class ResumeVerifier:
     """Serves one stage, and does nothing before ``begin``. ``sample_seconds``: what the newest sample has cost."""
 
     def __init__(self, environment: RankConfig, framework: FrameworkAdapter, stage: TrainingStage, status_page: StatusPage | None) -> None:
-        self._environment, self._framework, self._stage = environment, framework, stage
+        self._environment = environment
+        self._framework = framework
+        self._stage = stage
         self._place = environment.place
         self._job = os.environ.get("KEEPSTEP_JOB_ID", "")
         self._is_active = self._has_stepped = False
@@ -78,16 +80,19 @@ class ResumeVerifier:
         self._selections: dict[str, LeafSelector] = {}
         self._problem = ""  # why the newest sample lacks something
         self._newest: LateSample | None = None  # of the current step
-        self._is_in_lockstep = False  # all ranks sample now. Only then may we call a ``state_dict``, which may be a collective
+        # All ranks sample now. Only then may we call a ``state_dict``, which may be a collective.
+        self._is_in_lockstep = False
         self._base: _BaseSample | None = None
         self._arriving: deque[tuple[_BaseSample, int, LateSample]] = deque()
         self._lock = threading.RLock()  # the thread of a background copy stores sketches too
         self._slots = [0] * RANK_SLOTS  # the base step in each
         self._pinned_step = 0
         self._step_seconds = self.sample_seconds = 0.0
-        self._status_page, self._nan_watch = status_page, NanWatch()
+        self._status_page = status_page
+        self._nan_watch = NanWatch()
         self._unchecked: deque[tuple[int, LateSample]] = deque()  # for NaN, with their steps
-        self._earlier_nan_step = 0  # since which the stage before was NaN, until this one has sound weights
+        # Since which the stage before was NaN, until this one has sound weights.
+        self._earlier_nan_step = 0
 
     def begin(self, restored: RankLocalState | None) -> None:
         """Ranks with roles train asynchronously, so no step can be repeated. A trial makes its own comparison, or measures."""
@@ -101,7 +106,8 @@ class ResumeVerifier:
     def _inherit_nan(self) -> None:
         """A snapshot knows since when it is NaN, because its coordinator may be lost before it rolls back."""
         self._earlier_nan_step = self._nan_since
-        is_newest = self._origin.get("nan_until") == self._stage.job_steps  # else a later stage has followed
+        # Else a later stage has followed.
+        is_newest = self._origin.get("nan_until") == self._stage.job_steps
         if self._status_page and is_newest and self._origin.get("job") == self._job:
             self._status_page.mark_weights(self._origin["nan_since"], is_ruined=True)
         self._nan_watch = NanWatch(follows_nan=self._nan_since > 0)
@@ -129,8 +135,10 @@ class ResumeVerifier:
                 self.sample_weights()
                 self.store_sketches()
             return
-        step, base = self._stage.job_steps, self._base
-        self._newest, self._step_seconds = None, seconds
+        step = self._stage.job_steps
+        base = self._base
+        self._newest = None
+        self._step_seconds = seconds
         follows_snapshot = step == base.step + 1 if base else step > 1 and not self._has_stepped
         self._is_in_lockstep = follows_snapshot or self._place.world_size == 1
         if follows_snapshot or self._nan_since:  # the script may restore its weights in any step
@@ -141,7 +149,8 @@ class ResumeVerifier:
             self._find_expected()
         if self._expected is not None and self._expected.header.step == step:
             self._compare(self._expected, self._take_sample(metrics))
-        if base and not base.has_sketch and (step - base.step).bit_count() == 1:  # the next update may be many steps away
+        # The next update may be many steps away.
+        if base and not base.has_sketch and (step - base.step).bit_count() == 1:
             self._arriving.append((base, step, self._take_sample(metrics)))
         self.store_sketches()
 
@@ -151,7 +160,8 @@ class ResumeVerifier:
             self.sample_weights()
         if not self._is_active:
             return
-        step, sample = self._stage.job_steps, self._take_sample({})
+        step = self._stage.job_steps
+        sample = self._take_sample({})
         if self._base and not self._base.has_sketch:
             self._arriving.append((self._base, step, sample))
         self._base = _BaseSample(step, sample, {*held_steps, self._pinned_step})
@@ -184,7 +194,8 @@ class ResumeVerifier:
             if self._status_page and is_ruined is not None:
                 self._status_page.mark_weights(step, is_ruined)
             if self._earlier_nan_step and not self._nan_since and self._environment.shm:
-                text, self._earlier_nan_step = NAN_STAGE.format(self._earlier_nan_step), 0
+                text = NAN_STAGE.format(self._earlier_nan_step)
+                self._earlier_nan_step = 0
                 leave_note(self._environment.shm, self._place.rank, EventReason.DIVERGED, text, text)
 
     def _write(self, sketch: SketchFile, kept_steps: Collection[int]) -> None:
@@ -200,7 +211,8 @@ class ResumeVerifier:
             begun = time.perf_counter()
             try:
                 self._newest = LateSample([*self._select_leaves(), *_select_hints(metrics)])
-            except Exception as error:  # a part's own code may raise anything, and the next snapshot reports what matters
+            except Exception as error:
+                # A part's own code may raise anything, and the next snapshot reports what matters.
                 self._newest, self._problem = LateSample(()), f"KeepStep cannot sample the state ({type(error).__name__})"
                 self.forget_selections()
             self._unchecked.append((self._stage.job_steps, self._newest))
@@ -224,13 +236,15 @@ class ResumeVerifier:
 
     def _survey_slots(self) -> None:
         """Take over the sketches of earlier generations, except those of steps that this one makes again."""
-        shm, rank = self._environment.shm, self._place.rank
+        shm = self._environment.shm
+        rank = self._place.rank
         assert shm is not None
         for slot in range(RANK_SLOTS):
             sketch = read_sketch(shm, rank, slot)
             if sketch is None:
                 continue
-            if sketch.header.base_step > (self._stage.steps_elsewhere or 0):  # the verdict may be newer than the snapshot
+            # The verdict may be newer than the snapshot.
+            if sketch.header.base_step > (self._stage.steps_elsewhere or 0):
                 self._last = self._last or sketch.header.last_verification
             if sketch.header.base_step < self._stage.job_steps:
                 self._slots[slot] = sketch.header.base_step
@@ -239,12 +253,15 @@ class ResumeVerifier:
                     NodeFiles(shm).sketch(rank, slot).unlink()
 
     def _find_expected(self) -> None:
-        shm, restore = self._environment.shm, self._environment.restore
+        shm = self._environment.shm
+        restore = self._environment.restore
         assert shm is not None
-        if restore is None or read_verdict(shm, self._place.rank, self._place.generation):  # of an earlier stage
+        # Of an earlier stage.
+        if restore is None or read_verdict(shm, self._place.rank, self._place.generation):
             return
         sketch = read_sketches(shm, self._place.rank).get(self._stage.job_steps - 1)
-        if obstacle := self._find_obstacle(sketch, restore.world_size):
+        obstacle = self._find_obstacle(sketch, restore.world_size)
+        if obstacle:
             self._publish(Verification.UNVERIFIED, None, obstacle)
         else:
             self._expected = sketch
@@ -253,7 +270,8 @@ class ResumeVerifier:
         """Return why there is nothing to compare."""
         if saved_world_size is not None or (sketch and sketch.header.world_size != self._place.world_size):
             return "The number of ranks has changed, so no step can have the same result"
-        if names := self._stage.settings.changed_names:
+        names = self._stage.settings.changed_names
+        if names:
             return f"Settings have changed, so no step can have the same result: {', '.join(names)}"
         if self._stage.steps == 1:
             return "Training went on with the first step of a stage, which has no sketch"
@@ -266,7 +284,8 @@ class ResumeVerifier:
         return self._problem or "No recorded update was repeated"
 
     def _compare(self, sketch: SketchFile, repeated: LateSample) -> None:
-        from keepstep.verification.comparison import compare_step  # a script without NumPy loads it only now
+        # A script without NumPy loads it only now.
+        from keepstep.verification.comparison import compare_step
 
         step = sketch.header.step
         self._expected = None
@@ -275,7 +294,8 @@ class ResumeVerifier:
             before, rest = unpack_sample(sketch.body)
             verification, detail, _ = compare_step(before, unpack_sample(rest)[0], repeated.wait(), updates)
         except (ValueError, TypeError, LookupError):
-            verification, detail = Verification.UNVERIFIED, "has a sketch that cannot be read"
+            verification = Verification.UNVERIFIED
+            detail = "has a sketch that cannot be read"
         if verification is not Verification.UNVERIFIED or self._last is None:
             self._last = verification
             with self._lock:

@@ -6,7 +6,8 @@ import json
 import os
 import sys
 
-RESUME_VARIABLE = "KEEPSTEP_RESUME_ARGUMENTS"  # those that ``restart.resume`` has added to the job's command, as JSON
+# Those that ``restart.resume`` has added to the job's command, as JSON.
+RESUME_VARIABLE = "KEEPSTEP_RESUME_ARGUMENTS"
 
 
 def read_arguments() -> list[str]:

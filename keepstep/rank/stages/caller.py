@@ -21,10 +21,14 @@ from keepstep.rank.stages.arguments import read_arguments, remove_added_argument
 from keepstep.state.stage_keys import StageKey, stable_words
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
-_SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "TORCHELASTIC_RUN_ID", LAUNCH_VARIABLE})  # or by launch tools
+# Or by launch tools.
+_SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "TORCHELASTIC_RUN_ID", LAUNCH_VARIABLE})
 _SETTING = re.compile(r"^--|=|^[-+.\de]*\d$")
-_DEPTH, _ITEMS = 3, 32  # of a loop's value, which may be a dataset
-_UNKEYED_IN_0_2 = frozenset({"steps", "step", "epoch"})  # its saved keys lack the values of loops over such attributes
+# Of a loop's value, which may be a dataset.
+_DEPTH = 3
+_ITEMS = 32
+# Its saved keys lack the values of loops over such attributes.
+_UNKEYED_IN_0_2 = frozenset({"steps", "step", "epoch"})
 
 
 @dataclass(frozen=True)
@@ -62,9 +66,11 @@ def find_caller() -> StageCaller:
     lines = [f"{os.path.basename(call.file)}:{call.line}" for call in calls]
     place, values, loops = _describe_place(calls)
     job = os.environ.get("KEEPSTEP_JOB_ID", "")
-    if name := os.environ.get(NAME_VARIABLE, ""):
+    name = os.environ.get(NAME_VARIABLE, "")
+    if name:
         return StageCaller(StageKey(job, _hash(name), program=_hash(name), shell="named"), name, frozenset(loops))
-    argv = [word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))]  # all ranks need the same key
+    # All ranks need the same key.
+    argv = [word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))]
     shell, variables = _describe_shell()
     key = replace(
         place,
@@ -90,7 +96,10 @@ def find_caller() -> StageCaller:
 
 def _describe_place(calls: list[UserFrame], unkeyed: frozenset[str] = frozenset()) -> tuple[StageKey, list[str], set[tuple[str, int]]]:
     """Return a key with only place, loops and sources, the values of these loops, and their (file, line)."""
-    places, values, sources, loops = [], [], [], set()
+    places = []
+    values = []
+    sources = []
+    loops = set()
     for call in calls:
         name = os.path.basename(call.file)
         around = read_surroundings(call)
@@ -109,7 +118,8 @@ def _list_without_hooks(variables: list[str]) -> list[list[str]]:
     folder = os.environ.get(FOLDER_VARIABLE)
     if not folder:
         return []
-    emptied = [entry.replace(folder, "") for entry in variables]  # `src:$PYTHONPATH` leaves its colon if there is no other path
+    # `src:$PYTHONPATH` leaves its colon if there is no other path.
+    emptied = [entry.replace(folder, "") for entry in variables]
     removed = [entry.replace(f"{folder}:", "").replace(f":{folder}", "") for entry in variables]
     return [emptied, removed]
 
@@ -144,9 +154,11 @@ def _describe_shell() -> tuple[str, list[str]]:
     """Return (a hash of the job's command, the variables that it has given to this process). Both are empty if this is that command."""
     with contextlib.suppress(OSError):
         if hasattr(os, "getsid") and (rank := os.getsid(0)) != os.getpid():
-            is_fork = os.path.samefile(f"/proc/{rank}/exe", "/proc/self/exe")  # of the launcher, whose variables /proc would show
+            # Of the launcher, whose variables /proc would show.
+            is_fork = os.path.samefile(f"/proc/{rank}/exe", "/proc/self/exe")
             added = set() if is_fork else set(_read("self", "environ")) - set(_read(rank, "environ"))
-            if LAUNCH_VARIABLE in os.environ and (tmp := os.environ.get("TMPDIR")):  # the tool's imports name caches on this node
+            # The tool's imports name caches on this node.
+            if LAUNCH_VARIABLE in os.environ and (tmp := os.environ.get("TMPDIR")):
                 added = {entry for entry in added if tmp not in entry}
             return _hash(remove_added_arguments(_read(rank, "cmdline"))), sorted(
                 entry for entry in added if entry.partition("=")[0] not in _SET_BY_SHELLS

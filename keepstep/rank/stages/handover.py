@@ -17,8 +17,10 @@ from keepstep.protocol.rank_config import RankPosition
 from keepstep.state.stage_keys import StageKey
 
 POLL_S = 0.005
-UNSAVED = -1  # stands in ``StageHandover.used`` for a stage that was abandoned before its first snapshot
-_ONE_RANK = 1 << 48  # one counter has the number of ranks in its high bits, and the sum of their steps below
+# Stands in ``StageHandover.used`` for a stage that was abandoned before its first snapshot.
+UNSAVED = -1
+# One counter has the number of ranks in its high bits, and the sum of their steps below.
+_ONE_RANK = 1 << 48
 
 
 class StageOutcome(StrEnum):
@@ -36,16 +38,21 @@ class StageHandover:
     started_at: float  # of the rank, in Unix seconds
     outcome: StageOutcome = StageOutcome.NONE
     step: int = 0  # the job's step when the newest stage ended
-    # The job's step of the snapshot with the newest state of all stages, and of the one to use if ranks differ. 0: the restored state.
+    # The job's step of the snapshot with the newest state of all stages, and of the one to use if
+    # ranks differ. 0: the restored state.
     snapshot: int = 0
     fallback: int = 0
-    agreed: int | None = None  # replaces ``fallback`` after rounds, where ranks skip different snapshots: a step that they all have had
+    # Replaces ``fallback`` after rounds, where ranks skip different snapshots: a step that they all
+    # have had.
+    agreed: int | None = None
     trained_to: int | None = None  # the job's step when the stage that saved it ended
     used: list[int] = field(default_factory=list)  # indices of the stages that have begun
-    restored: list[tuple[list[str], int]] | None = None  # key and steps of each stage in the restored state, once it has been read
+    # Key and steps of each stage in the restored state, once it has been read.
+    restored: list[tuple[list[str], int]] | None = None
     barriers: int = 0  # number passed
     failed_label: str = ""  # of the newest stage whose process has ended with an error
-    stopped_from: int | None = None  # if a stop has interrupted the newest stage: ``step`` when that began
+    # If a stop has interrupted the newest stage: ``step`` when that began.
+    stopped_from: int | None = None
 
     def write(self, shm: Path, rank: int) -> None:
         """Raises OSError."""
@@ -63,7 +70,8 @@ class StageHandover:
             newest, fallback = self._compare(store, key)
             if total != world_size * (_ONE_RANK + newest):
                 self.snapshot = fallback
-        self.fallback, self.agreed = self.snapshot, None
+        self.fallback = self.snapshot
+        self.agreed = None
 
     def _compare(self, store: Any, key: str) -> tuple[int, int]:
         """Return (snapshot, fallback). After rounds, these are the newest that any rank has named so far."""

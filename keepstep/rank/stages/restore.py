@@ -52,7 +52,9 @@ def unpack_rank_stages(environment: RankConfig, state: RestoredState, elastic: b
     """Return (this rank's state of each stage, the index of the stage that saved them). Raises StateError."""
     if not state.ranks:
         return unpack_stages(state.step, state.shared, state.own)
-    before, rank, world_size = len(state.ranks), environment.place.rank, environment.place.world_size
+    before = len(state.ranks)
+    rank = environment.place.rank
+    world_size = environment.place.world_size
     if not elastic:
         raise StateError(
             f"restore: {before} ranks saved the state of step {state.step}, but this job now has {world_size}. "
@@ -74,7 +76,8 @@ def resize_stages(state: RestoredState, rank: int, world_size: int) -> tuple[lis
     assert state.ranks is not None
     sample = OldRankSample(state.ranks.summaries(), rank, world_size)
     trees: dict[int, Any] = {}
-    while len(trees) < len(sample.ranks):  # in growing batches, so that state that differs on all ranks is refused early
+    # In growing batches, so that state that differs on all ranks is refused early.
+    while len(trees) < len(sample.ranks):
         trees = state.ranks.trees(sample.ranks[: 3 + 2 * len(trees)])
         lists, currents = zip(*(unpack_stages(state.step, state.shared, own) for own in trees.values()), strict=True)
         stages = [_adapt_stage(dict(zip(trees, each, strict=True)), len(state.ranks), rank) for each in zip(*lists, strict=True)]

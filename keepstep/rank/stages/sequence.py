@@ -87,7 +87,9 @@ class StageSequence:
     ``store`` is the adapter's, and ``warn`` is ``RankReporter.warn``."""
 
     def __init__(self, environment: RankConfig, handover: StageHandover, store: Any, warn: Callable[[EventReason, str, str], None]) -> None:
-        self._environment, self._store, self._warn = environment, store, warn
+        self._environment = environment
+        self._store = store
+        self._warn = warn
         self._handover = handover
         self._restored: RestoredState | None = None  # read early, for ``expected_steps``
         self._all: list[SavedStage] = []  # the current one has no state here
@@ -152,7 +154,8 @@ class StageSequence:
 
     def expected_steps(self) -> int:
         """Return the steps that the next stage has finished before the restart. It waits for no other rank."""
-        handover, begin = self._handover, self._environment.restore
+        handover = self._handover
+        begin = self._environment.restore
         if begin is None:
             return 0
         try:
@@ -161,7 +164,8 @@ class StageSequence:
             return begin.step
         assert handover.restored is not None
         caller = self._find_caller()
-        index, _ = self._find(caller, [caller.move_here(each) for each in saved], saved)  # the script restores in another place
+        # The script restores in another place.
+        index, _ = self._find(caller, [caller.move_here(each) for each in saved], saved)
         return 0 if index is None else handover.restored[index][1]
 
     def read_unfinished(self) -> list[SavedStage]:
@@ -202,7 +206,8 @@ class StageSequence:
             if cause is None or cause is error:
                 raise
             raise cause from None  # adapters add advice for the script, which is not to blame
-        if self._handover.snapshot and self._environment.shm:  # ranks overwrite their shares of it once they train again
+        # Ranks overwrite their shares of it once they train again.
+        if self._handover.snapshot and self._environment.shm:
             self._handover.wait_for_node(self._environment.shm, self._environment.place)
 
     def _begin(self, parts: Mapping[str, Any], elastic: bool) -> SavedStage | None:
@@ -215,7 +220,8 @@ class StageSequence:
         index, is_guess = self._find(self.caller, keys, keys)
         self.is_automatic, self.upcoming = self.upcoming.is_automatic, HyperparameterHashes()
         saved = None if index is None else stages[index].loaded(parts=False)
-        self._current, self._saved_last = len(stages) if index is None else index, index in (None, last)
+        self._current = len(stages) if index is None else index
+        self._saved_last = index in (None, last)
         generators = [name for name, part in parts.items() if is_generator(part)]
         mine = SavedStage(self.caller.key, saved.steps if saved else 0, generators, {}, RankLocalState(), bool(saved and saved.finished))
         self._all = [*stages[: self._current], mine, *stages[self._current + 1 :]]
@@ -226,7 +232,8 @@ class StageSequence:
             )
         if saved is None and self.is_automatic:
             self._check_new_trial()
-        if self._saved_last or not self._is_resized:  # else they are large, and this stage will hardly save them
+        # Else they are large, and this stage will hardly save them.
+        if self._saved_last or not self._is_resized:
             self._all = [stage.loaded() for stage in self._all]
         self._write(StageOutcome.OPEN)
         if saved is not None and (names := set(saved.shared) | set(saved.own.parts)) != set(parts):
@@ -259,24 +266,29 @@ class StageSequence:
             if is_candidate and (names := find_differences(key.hyperparameters, other.hyperparameters)):
                 self._warn_for_place(OTHER_TRIAL, names)
             was_restored = index in self._handover.used and index < len(self._handover.restored or ())
-            if was_restored and key.command == other.command:  # only now do we know that this place trains several times
+            # Only now do we know that this place trains several times.
+            if was_restored and key.command == other.command:
                 self._warn_for_place(BY_ORDER, [])
         if len(siblings) >= MAX_AUTOMATIC_STAGES:
             raise TooManyTrainings(f"snapshots already hold {MAX_AUTOMATIC_STAGES} trainings from this place in the script")
 
     def warn_if_doubtful(self, saved: SavedStage, changed_settings: list[str]) -> None:
         """Warn if the state that the current stage has loaded may be that of another trial."""
-        key, siblings = self.caller.key, self._find_siblings(saved.key).values()
+        key = self.caller.key
+        siblings = self._find_siblings(saved.key).values()
         if not key.place or self._is_resized:
             return
         names = find_differences(key.hyperparameters, saved.key.hyperparameters)
-        is_same_job = bool(key.job) and key.job == saved.key.job  # a retry changes values on purpose
-        may_not_train = bool(siblings) or (is_same_job and self._has_finished(saved.key))  # only a step reports changed settings
+        # A retry changes values on purpose.
+        is_same_job = bool(key.job) and key.job == saved.key.job
+        # Only a step reports changed settings.
+        may_not_train = bool(siblings) or (is_same_job and self._has_finished(saved.key))
         if (names and is_same_job) or ((names or changed_settings) and may_not_train):
             self._warn_for_place(OTHER_VALUES, names or changed_settings)
         elif self.is_automatic:
             follows_new_stage = self._current < max(self._handover.used)  # it may build on that one
-            may_be_next_trial = bool(self.caller.loops) and not key.loops and self._has_finished(saved.key)  # if the loop skips that one
+            # If the loop skips that one.
+            may_be_next_trial = bool(self.caller.loops) and not key.loops and self._has_finished(saved.key)
             if follows_new_stage or may_be_next_trial or any(other.command == saved.key.command for other in siblings):
                 self._warn_for_place(BY_ORDER, [])
         elif saved.key in siblings or self.caller.hides_loops:
@@ -289,20 +301,23 @@ class StageSequence:
         """Note that the current stage, or a script without state, has trained in this process."""
         if self.is_replayed and self._is_resized:
             self._all = [stage.loaded() for stage in self._all]
-        self._restored, self._saved_last = None, True
+        self._restored = None
+        self._saved_last = True
         if self._all and self._all[self._current].finished:
             self._say(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
 
     def pack(self, shared: dict[str, Any], own: RankLocalState, steps: int) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the trees of a snapshot, from those of the current stage after its step ``steps``."""
-        stages, mine = self._all.copy(), self._all[self._current]
+        stages = self._all.copy()
+        mine = self._all[self._current]
         stages[self._current] = SavedStage(mine.key, steps, mine.generators, shared, own)
         return pack_stages(stages, self._current)
 
     def end(self, job_steps: int, regular: int, last: int, stopped: bool, agreed: int | None) -> None:
         """End the current stage. ``regular`` and ``last`` are the job's steps of its snapshots: the last one that its loop took, and the
         one with its final state. 0: there is none. ``agreed``: see ``StageHandover``."""
-        handover, shm = self._handover, self._environment.shm
+        handover = self._handover
+        shm = self._environment.shm
         if job_steps > handover.step and self._all:
             handover.fallback, handover.snapshot = regular or handover.snapshot, last or handover.snapshot
             handover.agreed = agreed
@@ -315,7 +330,9 @@ class StageSequence:
                 note_finished(shm, self.caller.key)
         if self._all and stopped:
             handover.stopped_from = handover.step
-        handover.step, self._all, self._saved_last = job_steps, [], True
+        handover.step = job_steps
+        self._all = []
+        self._saved_last = True
         self._write(StageOutcome.STOPPED if stopped else StageOutcome.FINISHED)
 
     def note_failure(self) -> None:
@@ -328,16 +345,21 @@ class StageSequence:
         if not self._all:
             return
         if snapshot:
-            handover.fallback, handover.snapshot, handover.agreed = snapshot, snapshot, agreed
+            handover.fallback = snapshot
+            handover.snapshot = snapshot
+            handover.agreed = agreed
         elif not self.restored_steps:
             handover.used[-1] = UNSAVED
-        handover.step, self._all, self._saved_last = job_steps, [], True
+        handover.step = job_steps
+        self._all = []
+        self._saved_last = True
         self._write(StageOutcome.FINISHED)
 
     def _find(self, caller: StageCaller, keys: list[StageKey], saved: list[StageKey]) -> tuple[int | None, bool]:
         """Return (the index that ``caller`` continues or None, whether that is a guess). ``keys`` stand for ``saved`` in comparisons."""
         keys = [caller.update_key(key) for key in keys]
-        if (index := find_stage(caller.key, keys, self._handover.used)) is not None:
+        index = find_stage(caller.key, keys, self._handover.used)
+        if index is not None:
             return index, False
         if caller.key.hyperparameters and not self.upcoming.must_match(self._environment.place.world_size):
             return self._find(replace(caller, key=replace(caller.key, hyperparameters="")), keys, saved)
@@ -356,7 +378,8 @@ class StageSequence:
 
     def _read(self, elastic: bool) -> tuple[list[SavedStage], int | None]:
         """Return the newest state of all stages, and the index of the one that saved it."""
-        handover, begin = self._handover, self._environment.restore
+        handover = self._handover
+        begin = self._environment.restore
         if handover.outcome == StageOutcome.FINISHED and self._environment.place.world_size > 1:
             handover.agree_on_snapshot(self._store, self._environment.place.world_size)
         if handover.snapshot:
@@ -374,7 +397,8 @@ class StageSequence:
             self._warn(EventReason.STATE_CHANGED, DROPS_REPLICAS, DROPS_REPLICAS.format(step=state.step, count=place.world_size))
         if not handover.snapshot and begin is not None and begin.source_folders is not None:
             for stage in stages:
-                if stage.own.attached.get(SOURCE_FOLDERS) != []:  # imported state gains nothing by passing through a job
+                # Imported state gains nothing by passing through a job.
+                if stage.own.attached.get(SOURCE_FOLDERS) != []:
                     stage.own.attached[SOURCE_FOLDERS] = begin.source_folders
         if handover.restored is None:
             self._remember(stages)
@@ -384,7 +408,8 @@ class StageSequence:
     def _read_restored(self, begin: RestoreConfig) -> RestoredState:
         if self._restored is None:
             assert self._environment.shm is not None
-            while NodeFiles(self._environment.shm).restore_pending().exists():  # if the state cannot be had, the agent ends this rank
+            # If the state cannot be had, the agent ends this rank.
+            while NodeFiles(self._environment.shm).restore_pending().exists():
                 time.sleep(PENDING_POLL_S)
             if begin.staged:
                 hold_checkpoint(self._environment.shm, begin.staged)
@@ -393,7 +418,8 @@ class StageSequence:
 
     def _read_handed_over(self, step: int) -> RestoredState:
         """Read a snapshot of this generation. Each rank of the node holds a share of it."""
-        shm, place = self._environment.shm, self._environment.place
+        shm = self._environment.shm
+        place = self._environment.place
         assert shm is not None
         self._handover.wait_for_node(shm, place)
         return read_state(self._environment, RestoreConfig(step, Source.MEMORY, None))
@@ -422,5 +448,6 @@ class StageSequence:
     def _write(self, outcome: StageOutcome) -> None:
         self._handover.outcome = outcome
         if self._environment.shm is not None:
-            with contextlib.suppress(OSError):  # full shared memory must not end training; the next snapshot reports it
+            # Full shared memory must not end training; the next snapshot reports it.
+            with contextlib.suppress(OSError):
                 self._handover.write(self._environment.shm, self._environment.place.rank)

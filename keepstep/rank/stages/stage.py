@@ -60,14 +60,18 @@ class TrainingStage:
     Nothing that a stage holds may refer back to it. Otherwise its model would stay in memory while the next stage builds its own."""
 
     def __init__(self, framework: FrameworkAdapter, stages: StageSequence, reporter: RankReporter, job_steps: int) -> None:
-        self._framework, self._stages, self._warn = framework, stages, reporter.warn
+        self._framework = framework
+        self._stages = stages
+        self._warn = reporter.warn
         self._warn_unsaved = partial(self._warn, EventReason.STATE_NOT_SAVED)
         self.job_steps = job_steps
         self.steps_elsewhere: int | None = None  # of the other stages; None until this one begins
         self.stepped = False  # in this process
         self.step_ended: float | None = None  # seconds of ``perf_counter``
         self.asked_step = (
-            False  # the script has read ``run.steps`` before ``run.restore``. Our own code reads ``TrainingStage.steps`` there
+            # The script has read ``run.steps`` before ``run.restore``. Our own code reads
+            # ``TrainingStage.steps`` there.
+            False
         )
         self.elastic = False
         self.memory: dict[str, Any] = {}  # for trainers; not saved
@@ -128,7 +132,8 @@ class TrainingStage:
         self.job_steps = self._stages.job_steps
         self.steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
         parts = self._refill(given, originals.put_back(self._adapt_to_script(parts), saved.own if saved else None))
-        if hashes := self._stages.caller.key.hyperparameters:
+        hashes = self._stages.caller.key.hyperparameters
+        if hashes:
             self.attach(HYPERPARAMETERS, lambda: hashes)
         if saved is not None:
             self._stages.warn_if_doubtful(saved, self.settings.changed_names or self.settings.redrawn_names)
@@ -151,7 +156,8 @@ class TrainingStage:
         move = FolderRelocation(self.attach("location", partial(dict, current_folders())) or current_folders())
         move.copy_best_files()
         record = self.attach("settings", self.settings.state)
-        if not (self.asked_step and move.is_same_job):  # such a script may build its parts differently for each step
+        # Such a script may build its parts differently for each step.
+        if not (self.asked_step and move.is_same_job):
             self.settings.load(record, not move.is_same_job, self.asked_step)
         with restrict_pickle(SOURCES.is_imported):  # schedulers load states from that record
             return self.settings.merge(parts)
@@ -166,7 +172,8 @@ class TrainingStage:
     def _find_listeners(self) -> None:
         self.feeds.follow(self._parts or {})
         known = (self._framework, self.feeds, *(self._parts or {}).values())
-        methods = ("step_finished", "changed_since_step")  # not hasattr: Flax's Rngs has an attribute for every name
+        # Not hasattr: Flax's Rngs has an attribute for every name.
+        methods = ("step_finished", "changed_since_step")
         self._listeners = [part for part in known if all(isinstance(getattr(part, name, None), MethodType) for name in methods)]
         self.weights = WeightsWatch(self._parts or {})
         self._hooks = self._list_hooks()
@@ -192,7 +199,8 @@ class TrainingStage:
     def first_step(self) -> None:
         if OPEN_WINDOW in self._restored_attached:
             self._warn_unsaved(OPEN_WINDOW, WINDOW_LOST)
-        self.stepped, self._restored_attached = True, {}
+        self.stepped = True
+        self._restored_attached = {}
         self._stages.first_step()
         with restrict_pickle(SOURCES.is_imported):  # schedulers load their states again
             events = self.settings.events()
@@ -201,7 +209,8 @@ class TrainingStage:
 
     def check_loops(self, generation: int) -> None:
         """Warn about loops that a restart gets wrong. Call it before the first ``count_step``."""
-        if self.watch is None or self.watch.owners is not None:  # a callback counts a step only after the end of its epoch
+        # A callback counts a step only after the end of its epoch.
+        if self.watch is None or self.watch.owners is not None:
             self.epoch_ends = EpochEndTracker({}, 1)
             self._hooks = self._list_hooks()
             return
@@ -254,7 +263,8 @@ class TrainingStage:
 
     def warn_if_structure_changed(self) -> None:
         structure = self._framework.structure(self._parts or {})
-        if found := "; ".join(describe_differences(self._structure, structure)):
+        found = "; ".join(describe_differences(self._structure, structure))
+        if found:
             self._warn(EventReason.STATE_CHANGED, found, CHANGED.format(found=found, step=self.steps))
         self._structure = structure
 

@@ -42,6 +42,7 @@ class WeightsWatch:
 
 
 def _copy_start(tensor: Any) -> Any:
-    if data := host_bytes(tensor):
+    data = host_bytes(tensor)
+    if data:
         return data[: COPIED_VALUES * tensor.itemsize]
     return tensor.detach().view(-1)[:COPIED_VALUES].clone()

@@ -23,7 +23,8 @@ from keepstep.snapshot.transfer.device_to_host import SideStreamCopy
 from keepstep.snapshot.writing.draft import SnapshotDraft
 
 SLOWEST_WRITE = 1e9  # bytes per second
-HEAD_START_S = 0.001  # for ``run.step`` to return, before the thread competes for its core and the GIL
+# For ``run.step`` to return, before the thread competes for its core and the GIL.
+HEAD_START_S = 0.001
 
 
 class CopyThread(threading.Thread):
@@ -59,14 +60,19 @@ class AsyncCopy:
     time that training has lost on the host, and ``backlog_s`` the time that the host has waited for the device."""
 
     def __init__(self, draft: SnapshotDraft, steady: MutationGuard, commit: Callable[[], None], thread: CopyThread) -> None:
-        self.draft, self._commit, self._thread = draft, commit, thread
+        self.draft = draft
+        self._commit = commit
+        self._thread = thread
         self._steady: MutationGuard | None = steady
-        self._arrays, draft.arrays = steady.with_clones(draft.arrays), []
+        self._arrays = steady.with_clones(draft.arrays)
+        draft.arrays = []
         self.download = SideStreamCopy(draft.devices) if draft.devices else None
         self.changed: str | None = None
         self.error: BaseException | None = None
         self.stall_s = self.backlog_s = 0.0
-        self._released, self._closed, self._abandoned = threading.Event(), threading.Event(), threading.Event()
+        self._released = threading.Event()
+        self._closed = threading.Event()
+        self._abandoned = threading.Event()
         self._arrived_at = 0.0
         self._ended = threading.Event()
         thread.submit(partial(self._run, steady, threading.get_native_id()), self._ended)
@@ -79,7 +85,8 @@ class AsyncCopy:
 
     def reads(self, start: int, end: int) -> bool:
         """Whether it may still read memory between these addresses."""
-        return (steady := self._steady) is not None and steady.split.overlaps(start, end) and threading.current_thread() is not self._thread
+        steady = self._steady
+        return steady is not None and steady.split.overlaps(start, end) and threading.current_thread() is not self._thread
 
     def wait(self) -> None:
         """Return once the caller may change the tensors, on its current stream."""
@@ -99,7 +106,8 @@ class AsyncCopy:
         self._close()
         if self.download and not self._arrived_at and not self.has_ended:
             self.download.wait()
-            self.backlog_s, begun = time.perf_counter() - begun, time.perf_counter()
+            self.backlog_s = time.perf_counter() - begun
+            begun = time.perf_counter()
         self._ended.wait()
         self.stall_s += time.perf_counter() - begun
 
@@ -113,8 +121,10 @@ class AsyncCopy:
         """Compare the versions for the last time. Whatever changes from now on comes after the copy.
 
         It takes no lock, because a signal handler may interrupt it and wait for the thread."""
-        found = (steady := self._steady) and not self._closed.is_set() and steady.counted_change()
-        if found and not self._closed.is_set():  # otherwise the other thread has finished first, and the update may have begun
+        steady = self._steady
+        found = steady and not self._closed.is_set() and steady.counted_change()
+        # Otherwise the other thread has finished first, and the update may have begun.
+        if found and not self._closed.is_set():
             self.changed = self.changed or found
         self._closed.set()
 
@@ -129,21 +139,28 @@ class AsyncCopy:
             self.stall_s += min(_run_queue_seconds(trainer) - delayed_s, time.thread_time() - used_s)
             if is_whole and self.changed is None:
                 self._commit()
-        except BaseException as error:  # the training thread reports it, and would otherwise wait for ever
+        except BaseException as error:
+            # The training thread reports it, and would otherwise wait for ever.
             self.error = error.with_traceback(None)
         finally:
-            self._arrays, self._steady = [], None
+            self._arrays = []
+            self._steady = None
             self._released.set()
 
     def _copy(self, steady: MutationGuard) -> bool:
         """Fill the slot, and look for changes. Return False if it gave up."""
-        draft, arrays, download, split = self.draft, self._arrays, self.download, steady.split
+        draft = self.draft
+        arrays = self._arrays
+        download = self.download
+        split = steady.split
         if download:
             download.enter()
-        aliases = [tensor.detach() for tensor in steady.tensors]  # they keep the memory, also after ``tensor.data = other``
+        # They keep the memory, also after ``tensor.data = other``.
+        aliases = [tensor.detach() for tensor in steady.tensors]
         for i, alias in zip(split.indices, aliases, strict=True):
             arrays[i] = alias
-        if changed := steady.counted_change(aliases):
+        changed = steady.counted_change(aliases)
+        if changed:
             self.changed = changed
             return False
         draft.open()
@@ -159,7 +176,8 @@ class AsyncCopy:
             draft.fill(arrays)
             after = steady.probe.read(aliases, unmoved=split.is_unmoved(aliases))
             self._released.set()
-        self._closed.wait(split.largest / SLOWEST_WRITE)  # torch counts a change only when it is done
+        # torch counts a change only when it is done.
+        self._closed.wait(split.largest / SLOWEST_WRITE)
         self._close()
         targets = draft.targets()
         copied = steady.probe.read_copies([targets[i] for i in split.indices])

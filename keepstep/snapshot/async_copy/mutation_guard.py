@@ -69,8 +69,10 @@ class MutationGuard:
     ``whole``: sum all of them. It keeps no storage alive that the script has replaced."""
 
     def __init__(self, split: SteadySplit, arrays: Sequence[Any], owned: OptimizerTensors, whole: bool) -> None:
-        self.split, self.tensors = split, [arrays[i] for i in split.indices]
-        self._owners = [owned.owners[place] for place in split.places]  # a DTensor counts its changes apart from its shard's
+        self.split = split
+        self.tensors = [arrays[i] for i in split.indices]
+        # A DTensor counts its changes apart from its shard's.
+        self._owners = [owned.owners[place] for place in split.places]
         self._versions = self._count()
         self.probe = split.probe.with_all_summed(self.tensors) if whole else split.probe
         self.reading = self.probe.read(self.tensors, unmoved=True)
@@ -100,14 +102,16 @@ class MutationGuard:
         """Return the path of a tensor that has changed in any way that we can see. It reads on ``streams``, and waits for them.
 
         Raises RuntimeError without memory or a thread."""
-        # The caller may be in a forward pass, where tracers, autocast and selective checkpointing would take our operations for its own.
+        # The caller may be in a forward pass, where tracers, autocast and selective checkpointing
+        # would take our operations for its own.
         with ThreadPoolExecutor(1, "keepstep-probe") as thread:
             return thread.submit(self._change, streams).result()
 
     def _change(self, streams: Sequence[Any]) -> str | None:
         torch = sys.modules["torch"]
         for stream in streams:
-            torch.accelerator.set_device_index(stream.device.index)  # a new thread would start GPU 0
+            # A new thread would start GPU 0.
+            torch.accelerator.set_device_index(stream.device.index)
             torch.accelerator.set_stream(stream)
         with torch.no_grad():
             return self.counted_change() or self.difference(self.probe.read(self.tensors))

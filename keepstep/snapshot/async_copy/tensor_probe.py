@@ -15,7 +15,8 @@ from keepstep.snapshot.formats.slots import SLOTS
 
 _Gathers = Sequence[Callable[[], Any] | None]
 SAMPLES = 8  # elements of each tensor
-_INTEGERS = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}  # by bytes; NaN equals itself in these, and their sums are exact
+# By bytes; NaN equals itself in these, and their sums are exact.
+_INTEGERS = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}
 
 
 class TensorProbe:
@@ -24,7 +25,8 @@ class TensorProbe:
     A reading does not depend on a tensor's device or strides."""
 
     def __init__(self, tensors: Sequence[Any], summed: Sequence[int]) -> None:
-        self._sampled = _groups(tensors, (i for i, one in enumerate(tensors) if one.dim()))  # only an optimizer touches its counters
+        # Only an optimizer touches its counters.
+        self._sampled = _groups(tensors, (i for i, one in enumerate(tensors) if one.dim()))
         self._summed = _groups(tensors, summed)
         self._gathers = self._plan_gathers(tensors)
         self._of_copies: dict[tuple[int, ...], _Gathers] = {}  # by the addresses of the copies
@@ -91,14 +93,17 @@ def _gather(group: Sequence[Any]) -> Callable[[], Any] | None:
     """Return a function that takes the ``_samples`` of tensors in host memory in one operation. It keeps none of them alive."""
     import numpy as np
 
-    torch, width = sys.modules["torch"], group[0].itemsize
+    torch = sys.modules["torch"]
+    width = group[0].itemsize
     if not all(one.is_cpu and one.data_ptr() % width == 0 and not one.is_neg() and not one.is_conj() for one in group):
         return None
     starts, steps = np.hsplit(np.array([(one.data_ptr() // width, _diagonal(one.shape, one.stride())) for one in group]), 2)
     first = int(starts.min())
     places = starts - first + steps * np.arange(SAMPLES)
-    memory = (ctypes.c_char * ((int(places.max()) + 1) * width)).from_address(first * width)  # only ``places`` in it are ours
-    span = np.frombuffer(memory, dtype=_INTEGERS[width])  # not a tensor, because a script's dispatch mode would crash if it read all of it
+    # Only ``places`` in it are ours.
+    memory = (ctypes.c_char * ((int(places.max()) + 1) * width)).from_address(first * width)
+    # Not a tensor, because a script's dispatch mode would crash if it read all of it.
+    span = np.frombuffer(memory, dtype=_INTEGERS[width])
     return lambda: torch.from_numpy(span.take(places))
 
 

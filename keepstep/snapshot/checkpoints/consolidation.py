@@ -45,7 +45,8 @@ class ShardJoiner:
         """Return the tree of a part, given one stage as each rank saved it. Raises StateError."""
         first = by_rank[0]
         states = {rank: stage.own.parts[name] for rank, stage in enumerate(by_rank) if name in stage.own.parts}
-        if name in first.own.lead and self.rank is None:  # the framework itself treats rank 0's buffers as the true ones
+        # The framework itself treats rank 0's buffers as the true ones.
+        if name in first.own.lead and self.rank is None:
             states = {0: states[0]}
         holders = dict(enumerate(by_rank)) if first.own.has_own_replica else {self.rank or 0: first}
         trees = [self._join((), {rank: stage.shared[name] for rank, stage in holders.items()})] if name in first.shared else []
@@ -114,7 +115,8 @@ def _join_pieces(name: str, nodes: Sequence[dict[str, Any]]) -> StoredArray:
     if any(offset is None for offset, _ in saved):
         layout = " x ".join(nodes[0]["placements"])
         raise StateError(f"cannot join the shards of {name}, which have the placement {layout}. Save the whole tensor in your script")
-    shape, largest = _parse_shape(nodes[0][SHARDED]), max((array.spec for _, array in saved), key=lambda spec: spec.size)
+    shape = _parse_shape(nodes[0][SHARDED])
+    largest = max((array.spec for _, array in saved), key=lambda spec: spec.size)
     size = math.prod(shape) * (largest.size // max(1, math.prod(largest.shape)))
     pieces = [(ShardBox(tuple(offset), array.spec.shape), array.pieces[0][1]) for offset, array in saved]
     return StoredArray(replace(largest, shape=shape, size=size), pieces)

@@ -36,14 +36,17 @@ class CheckpointContents:
     """The shared part is the same for every ``rank``. Threads may share this object. All methods raise StateError and OSError."""
 
     def __init__(self, manifest: CheckpointManifest, open_at: FileOpener) -> None:
-        self.manifest, self._open_at = manifest, open_at
+        self.manifest = manifest
+        self._open_at = open_at
         self._files = {file.name: file for file in manifest.files}
         self._indexes: dict[str, CheckpointFileIndex] = {}
-        self._last: tuple[FileExtent, memoryview] | None = None  # because many small arrays lie in one block
+        # Because many small arrays lie in one block.
+        self._last: tuple[FileExtent, memoryview] | None = None
 
     def tree(self, rank: int, part: SectionKind) -> SavedTree:
         """Return the description of a part, without reading an array."""
-        if (inline := self.manifest.inline) is not None:
+        inline = self.manifest.inline
+        if inline is not None:
             tree = inline.shared if part is SectionKind.SHARED else inline.own.get(str(rank))
         else:
             tree = self._index(shared_file(0) if part is SectionKind.SHARED else rank_file(rank)).tree
@@ -94,7 +97,9 @@ class CheckpointContents:
         return self._verified(extent, self.sums(extent.file))
 
     def _verified(self, extent: FileExtent, sums: bytes) -> Iterator[memoryview]:
-        file, at, end = self._file(extent.file), extent.start, extent.start + extent.size
+        file = self._file(extent.file)
+        at = extent.start
+        end = extent.start + extent.size
         if not 0 <= at <= end <= file.bytes - file.index_bytes:
             raise StateError(f"{file.name} has no bytes {at} to {end}")
         last = self._last
@@ -103,7 +108,8 @@ class CheckpointContents:
             at += len(known)
         if at == end:
             return
-        first, stop = at - at % BLOCK, min(end + -end % BLOCK, file.bytes - file.index_bytes)
+        first = at - at % BLOCK
+        stop = min(end + -end % BLOCK, file.bytes - file.index_bytes)
         with self._open_at(file, first) as opened:
             for start in range(first, stop, BLOCK):
                 data = memoryview(_read_exactly(opened, min(BLOCK, stop - start), file.name))
@@ -129,7 +135,8 @@ class CheckpointContents:
 
     def _index_by_reading(self, file: FileEntry) -> CheckpointFileIndex:
         """Verify a whole file of format 1, and return the index that it would have in format 2."""
-        digest, sums = xxhash.xxh3_64(), bytearray()
+        digest = xxhash.xxh3_64()
+        sums = bytearray()
         with self._open_at(file, 0) as opened:
             for start in range(0, file.bytes, BLOCK):
                 data = _read_exactly(opened, min(BLOCK, file.bytes - start), file.name)
@@ -145,7 +152,8 @@ class CheckpointContents:
 def _read_exactly(file: RawIOBase | BinaryIO, size: int, name: str) -> bytes:
     data = b""
     while len(data) < size:
-        if not (more := file.read(size - len(data))):
+        more = file.read(size - len(data))
+        if not more:
             raise StateError(f"{name} ends early; it was truncated")
         data += more
     return data

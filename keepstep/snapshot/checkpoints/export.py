@@ -27,7 +27,8 @@ from keepstep.snapshot.formats.layout import plan_layout
 from keepstep.state.tree import SAFETENSORS_TYPES, StateError, bytes_node, safetensors_type
 
 ArrayReader = Callable[[StoredArray], memoryview]
-VALUES = "keepstep:values"  # in the metadata of a safetensors file: JSON with all that is not an array
+# In the metadata of a safetensors file: JSON with all that is not an array.
+VALUES = "keepstep:values"
 _TORCH_TYPES = {code: name for name, code in SAFETENSORS_TYPES.items()}
 
 
@@ -83,7 +84,8 @@ def export_tree(tree: Any, read: ArrayReader, target: Path, format: str) -> None
     with make_scratch_folder(target) as scratch:
         WRITERS[format](tree, read, scratch / "result")
         os.replace(scratch / "result", target)
-    if adapter := next((name for name, _ in iter_named_values(tree) if name.startswith(BASE)), None):
+    adapter = next((name for name, _ in iter_named_values(tree) if name.startswith(BASE)), None)
+    if adapter:
         text = f"this is a PEFT model, with names such as {adapter}. from_pretrained cannot read it. For LoRA, use the format peft"
         warnings.warn(text, CheckpointWarning, stacklevel=1)
 
@@ -121,7 +123,8 @@ def _has_arrays(tree: Any) -> bool:
 
 
 def _type_code(array: StoredArray) -> str:
-    if (code := safetensors_type(array.spec)) is None:
+    code = safetensors_type(array.spec)
+    if code is None:
         raise StateError(f"cannot export {array.spec.path}, because it has the type {array.spec.dtype}. Read it with keepstep.load")
     return code
 
@@ -134,7 +137,8 @@ def _write_safetensors(tree: Any, read: ArrayReader, path: Path) -> None:
     values = {name: value for name, value in entries if not isinstance(value, StoredArray)}
     if not arrays:
         raise StateError("this part has no arrays, and safetensors holds nothing else. Read it with keepstep.load")
-    metadata = {"format": "pt" if arrays[0][1].spec.kind == "torch" else "np"}  # transformers looks for it
+    # transformers looks for it.
+    metadata = {"format": "pt" if arrays[0][1].spec.kind == "torch" else "np"}
     if values:
         metadata[VALUES] = json.dumps(values, default=bytes_node)
         warnings.warn(
@@ -162,16 +166,19 @@ def _write_dcp(tree: Any, read: ArrayReader, path: Path) -> None:
 
     class Planner(dcp.DefaultSavePlanner):  # type: ignore[misc]
         def resolve_data(self, item: Any) -> Any:
-            if (array := arrays.get(id(self.state_dict[item.index.fqn]))) is None:
+            array = arrays.get(id(self.state_dict[item.index.fqn]))
+            if array is None:
                 return super().resolve_data(item)
             return as_tensor(read(array), _TORCH_TYPES[_type_code(array)], array.spec.shape)
 
     # With one file for all tensors, torch would hold them in memory until the end.
     writer = dcp.FileSystemWriter(path, single_file_per_rank=False, per_thread_copy_ahead=0)
-    save = dcp.save if "no_dist" in inspect.signature(dcp.save).parameters else dcp.save_state_dict  # the latter for torch 2.6
+    # The latter for torch 2.6.
+    save = dcp.save if "no_dist" in inspect.signature(dcp.save).parameters else dcp.save_state_dict
     try:
         with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "torch.distributed is ")  # "disabled": we want a single process
+            # "disabled": we want a single process.
+            warnings.filterwarnings("ignore", "torch.distributed is ")
             warnings.filterwarnings("ignore", "`save_state_dict` is deprecated")
             save(map_arrays(tree, placeholder), storage_writer=writer, planner=Planner(), no_dist=True)
     except dcp.CheckpointException as error:
@@ -182,7 +189,8 @@ def _write_peft(adapter: LoraAdapter, read: ArrayReader, path: Path) -> None:
     path.mkdir()
     _write_safetensors(adapter.weights, read, path / "adapter_model.safetensors")
     (path / "adapter_config.json").write_text(json.dumps(adapter.config, indent=2))
-    if names := adapter.left_out:
+    names = adapter.left_out
+    if names:
         text = f"{len(names)} values are outside the PEFT model, such as {names[0]}. To get them, use the format safetensors"
         warnings.warn(text, CheckpointWarning, stacklevel=1)
 

@@ -80,7 +80,8 @@ class StoredFiles:
         self._extents = cache(self._contents.extents)
         for entry in self.manifest.files:
             if is_frozen(entry.name) and entry.name not in self._places:
-                if not (beside := path.resolve().parent / FROZEN / entry.name).is_file():
+                beside = path.resolve().parent / FROZEN / entry.name
+                if not beside.is_file():
                     raise missing_frozen_error(entry.name)
                 self._places[entry.name] = beside, 0, beside.stat().st_size
             if entry.name not in self._places or self._places[entry.name][2] != entry.bytes:
@@ -93,7 +94,8 @@ class StoredFiles:
 
     def read(self, array: StoredArray) -> memoryview:
         """Return the bytes of the whole array, in C order. They belong to the caller."""
-        spec, pieces = array.spec, array.pieces
+        spec = array.spec
+        pieces = array.pieces
         if not spec.size:
             return memoryview(bytearray())
         if len(pieces[0][0].shape) != len(spec.shape):
@@ -104,11 +106,13 @@ class StoredFiles:
         copies = plan_copies(whole_box(spec.shape), [box for box, _ in pieces])
         if sum(self._extent(piece).size for piece in {piece for _, piece in pieces}) < spec.size:
             raise StateError(f"the saved shards of {spec.path} have fewer bytes than its shape needs. Use another checkpoint")
-        out = np.empty((*spec.shape, width), np.uint8)  # as bytes, because NumPy lacks types such as bfloat16
+        # As bytes, because NumPy lacks types such as bfloat16.
+        out = np.empty((*spec.shape, width), np.uint8)
         for copy in copies:
             box, piece = pieces[copy.piece]
             target = out[copy.target]
-            if target.flags.c_contiguous and target.size == piece.spec.size:  # the usual shard needs no buffer
+            # The usual shard needs no buffer.
+            if target.flags.c_contiguous and target.size == piece.spec.size:
                 self._bytes(piece, target.reshape(-1).data)
             else:
                 target[...] = np.frombuffer(self._bytes(piece), np.uint8).reshape(*box.shape, width)[copy.source]
@@ -131,7 +135,8 @@ class StoredFiles:
 
     @_with_remedy()
     def _bytes(self, piece: StoredPiece, into: memoryview | None = None) -> memoryview:
-        extent, at = self._extent(piece), 0
+        extent = self._extent(piece)
+        at = 0
         data = np.empty(extent.size, np.uint8).data if into is None else into
         for chunk in self._contents.chunks(extent):
             data[at : at + len(chunk)] = chunk

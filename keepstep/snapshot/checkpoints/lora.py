@@ -30,7 +30,8 @@ def adapter_weight_name(name: str, adapter: str) -> str | None:
         (rf"(\.lora_\w+|\.trainable_tokens_delta)\.{own}(?=\.|$)", r"\1"),
         (rf"\.modules_to_save\.{own}(?=\.)", ""),
     ):
-        if (renamed := re.sub(pattern, replacement, name)) != name:
+        renamed = re.sub(pattern, replacement, name)
+        if renamed != name:
             return renamed
     return None
 
@@ -39,10 +40,12 @@ def extract_lora_adapter(state: dict[str, Any], note: str | None) -> LoraAdapter
     """Return the adapter, with the base model's weights that training changes. ``note``: from ``lora_notes``. Raises StateError."""
     if note is None:
         raise StateError("format: peft needs a part that was saved with one active LoRA adapter. Use another part or format")
-    found, weights = json.loads(note), {}
+    found = json.loads(note)
+    weights = {}
     endings = (".running_mean", ".running_var", *(() if found["config"]["bias"] == "none" else (".bias",)))
     for name, value in ((key[key.index(BASE) :], value) for key, value in state.items() if BASE in key):
-        if renamed := adapter_weight_name(name, found["adapter"]):
+        renamed = adapter_weight_name(name, found["adapter"])
+        if renamed:
             weights[renamed] = value
         elif (name in found["others"] or name.endswith(endings)) and ".original_module." not in name:
             weights[name] = value

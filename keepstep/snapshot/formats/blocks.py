@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import xxhash
 
-BLOCK = 512 * 1024  # bytes; half of a typical L2 cache, so that a block is still there after it was copied
+# bytes; half of a typical L2 cache, so that a block is still there after it was copied.
+BLOCK = 512 * 1024
 SUM = 8  # bytes of one checksum: xxh3, 64 bits
 
 

@@ -41,7 +41,9 @@ CHANGED_MANIFEST = "the manifest does not match its checksum, so its bytes were 
 _NAME = re.compile(r"step-(\d{12})\.a(\d{1,9})\.g(\d{1,9})")
 _FILE = re.compile(r"((shared|rank)-[0-9]{1,9}|frozen-[0-9a-f]{32})\.safetensors")
 _JOB_ID = re.compile(r"[\w.-]{0,64}", re.ASCII)
-_LARGEST_FILE, _LATEST = 1 << 46, 1 << 37  # bytes; Unix seconds, in the year 6325
+# bytes; Unix seconds, in the year 6325.
+_LARGEST_FILE = 1 << 46
+_LATEST = 1 << 37
 
 
 class IncompatibleCheckpoint(StateError):
@@ -173,11 +175,13 @@ def merge_shares(shares: Sequence[NodeShare], world_size: int) -> tuple[list[lis
     if ranks != list(range(world_size)):
         raise StateError(f"the nodes saved ranks {ranks if len(ranks) < 20 else _gaps(ranks)}, but the group has {world_size} ranks")
     for index, share in enumerate(ordered):
-        if (share.node_index, share.node_count) != (index, len(ordered)):  # then some shared arrays may have had no writer
+        # Then some shared arrays may have had no writer.
+        if (share.node_index, share.node_count) != (index, len(ordered)):
             raise StateError(f"{len(ordered)} nodes saved a share, but one did so as node {share.node_index} of {share.node_count}")
         if share.shared_xxh3 != ordered[0].shared_xxh3:
             raise StateError(f"nodes 0 and {index} differ in a part that must be equal on all ranks")
-    files = {file.name: file for share in ordered for file in share.files}  # ranks with equal frozen arrays name the same file
+    # Ranks with equal frozen arrays name the same file.
+    files = {file.name: file for share in ordered for file in share.files}
     return [share.ranks for share in ordered], list(files.values())
 
 

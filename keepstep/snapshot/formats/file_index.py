@@ -18,7 +18,8 @@ from keepstep.snapshot.formats.layout import ALIGN, plan_layout
 from keepstep.state.tree import LeafSpec, StateError
 
 INDEX = "keepstep:index"  # its key in the safetensors file
-_ENTRY_BYTES = 2 * ALIGN  # room for it in the header, whose size must not depend on the size of the index
+# Room for it in the header, whose size must not depend on the size of the index.
+_ENTRY_BYTES = 2 * ALIGN
 
 
 @dataclass(frozen=True)
@@ -51,7 +52,8 @@ def plan_file(specs: Sequence[LeafSpec], tied: Mapping[str, str], tree: SavedTre
     if len(described) > LARGEST_MANIFEST:
         raise StateError(f"the description of the state has {len(described)} bytes, the limit is {LARGEST_MANIFEST}. Save lists as arrays")
     text = zlib.compress(described, 1)
-    start, size = layout.size - len(layout.prefix), checksums_size(layout.size + _ENTRY_BYTES) + len(text)
+    start = layout.size - len(layout.prefix)
+    size = checksums_size(layout.size + _ENTRY_BYTES) + len(text)
     entries = json.loads(layout.prefix[8:]) | {INDEX: {"dtype": "U8", "shape": [size], "data_offsets": [start, start + size]}}
     header = json.dumps(entries, separators=(",", ":")).encode().ljust(len(layout.prefix) + _ENTRY_BYTES - 8)
     return FilePlan(len(header).to_bytes(8, "little") + header, sorted(specs, key=lambda spec: arrays[spec.path]), text)
@@ -88,7 +90,8 @@ class RunningChecksums:
     def add(self, piece: bytes | memoryview) -> None:
         left = memoryview(piece)
         while left:
-            taken, left = left[: BLOCK - self._filled], left[BLOCK - self._filled :]
+            taken = left[: BLOCK - self._filled]
+            left = left[BLOCK - self._filled :]
             self._block.update(taken)
             self._filled = (self._filled + len(taken)) % BLOCK
             if not self._filled:

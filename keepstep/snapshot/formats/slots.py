@@ -36,7 +36,8 @@ VERSION = 4
 HEADER = 4096
 SLOTS = 3
 
-EMPTY, WRITING, COMPLETE, INVALID, OWN_ONLY = range(5)  # OWN_ONLY: a finished copy without the shared part
+# OWN_ONLY: a finished copy without the shared part.
+EMPTY, WRITING, COMPLETE, INVALID, OWN_ONLY = range(5)
 
 # magic, version, the fields of Header, xxh3 of the header
 _HEADER = struct.Struct("<8sIIIIIQQQQQQQQQ?Q")
@@ -141,7 +142,8 @@ class SlotSection:
     name: str
     image: memoryview
     text: memoryview
-    _verified: set[int] = field(default_factory=set, init=False, repr=False, compare=False)  # starts of blocks
+    # Starts of blocks.
+    _verified: set[int] = field(default_factory=set, init=False, repr=False, compare=False)
 
     @property
     def sums(self) -> memoryview:
@@ -244,7 +246,8 @@ def parse_header(data: bytes) -> SlotHeader | None:
     return SlotHeader(state, bool(pinned), *fields)
 
 
-_parse_known_header = lru_cache(maxsize=64)(parse_header)  # agents read the same bytes again and again
+# Agents read the same bytes again and again.
+_parse_known_header = lru_cache(maxsize=64)(parse_header)
 
 
 def list_snapshots(shm: Path, ranks: Sequence[int], verify: bool | Callable[[SlotHeader], bool]) -> list[StoredSnapshot]:

@@ -27,18 +27,22 @@ class MappedFile:
     The file must still have ``header`` after each read. It stays readable if it is removed or renamed."""
 
     def __init__(self, path: Path, places: Mapping[str, tuple[int, int]] | None, header: SlotHeader) -> None:
-        self._places, self._name, self._header = places, path.name, header
+        self._places = places
+        self._name = path.name
+        self._header = header
         self._file = os.open(path, os.O_RDONLY)
         self.close = weakref.finalize(self, os.close, self._file)
         _open.add(self)
 
     def mapped(self) -> mmap.mmap:
         """The mapping ends with its last view. Raises OSError and ValueError."""
-        return mmap.mmap(self._file, 0, access=mmap.ACCESS_COPY)  # private, and writable because torch warns otherwise
+        # Private, and writable because torch warns otherwise.
+        return mmap.mmap(self._file, 0, access=mmap.ACCESS_COPY)
 
     def read(self, ranges: Sequence[ArrayRange]) -> Iterator[memoryview]:
         try:
-            view = memoryview(memory := self.mapped())
+            memory = self.mapped()
+            view = memoryview(memory)
             if self._places is None:
                 base, found = self._header.own_sections()[0].start, view_slot(self._header, view).own.places
                 self._places = {name: (base + start, size) for name, (start, size) in found.items()}
@@ -55,7 +59,8 @@ class MappedFile:
                 with contextlib.suppress(OSError):
                     memory.madvise(POPULATE_READ, at - at % mmap.PAGESIZE, size + at % mmap.PAGESIZE)
             yield view[at : at + size]
-        before, now = self._header, parse_header(os.pread(self._file, PACKED_HEADER, 0))
+        before = self._header
+        now = parse_header(os.pread(self._file, PACKED_HEADER, 0))
         if now is None or replace(now, pinned=before.pinned) != before:
             raise StateUnavailable(f"restore: snapshot of rank {before.rank} at step {before.step} was overwritten while it was read")
 

@@ -35,7 +35,10 @@ class OldRankTrees(LazyList):
     ``progress`` is called after each description. Its methods raise StateUnavailable."""
 
     def __init__(self, count: int, here: dict[int, tuple[Path, SlotHeader]], elsewhere: RemoteCopies, progress: Callable[[], None]) -> None:
-        self._count, self._here, self._elsewhere, self._progress = count, here, elsewhere, progress
+        self._count = count
+        self._here = here
+        self._elsewhere = elsewhere
+        self._progress = progress
         self._files = {old: MappedFile(path, None, header) for old, (path, header) in here.items()}
         self._trees: dict[int, Any] = {}
 
@@ -58,7 +61,8 @@ class OldRankTrees(LazyList):
         try:
             for old in filter(self._here.__contains__, new):
                 self._add(old, describe_section(view_slot(self._here[old][1], memoryview(self._files[old].mapped())).own))
-            if others := [old for old in new if old not in self._here]:
+            others = [old for old in new if old not in self._here]
+            if others:
                 for old, description in zip(others, self._elsewhere.ask([(old, *DESCRIPTION) for old in others]), strict=True):
                     self._add(old, bytes(description))
         except StateUnavailable:
@@ -86,7 +90,8 @@ class RestoredState:
 def open_snapshot(shm: Path, rank: int, local_ranks: Sequence[int], step: int) -> RestoredState:
     """The ``local_ranks`` together hold the shared arrays. Raises StateError and OSError, but does not verify checksums."""
     slots = {r: (path, header) for r, _, path, header in iter_headers(shm, local_ranks) if header.complete and header.step == step}
-    if missing := [r for r in local_ranks if r not in slots]:
+    missing = [r for r in local_ranks if r not in slots]
+    if missing:
         raise StateError(f"{shm} has no complete snapshot of rank {missing[0]} at step {step}")
     return RestoredState(
         step, _read_section_tree(list(slots.values()), SectionKind.SHARED), _read_section_tree([slots[rank]], SectionKind.OWN)
@@ -100,14 +105,13 @@ def open_copies(
 
     ``saved_by``: the number of ranks that took them, if it may have others too. ``progress``: see OldRanks."""
     copies = list_copies(shm, folder, saved_by)
-    if not (wholes := [(path, header) for path, header in copies.items() if header.complete]):
+    wholes = [(path, header) for path, header in copies.items() if header.complete]
+    if not wholes:
         raise StateError(f"{shm / folder} lacks the state that all ranks share")
-    shared, here, step, saved_by = (
-        _read_section_tree(wholes, SectionKind.SHARED),
-        index_local_sections(copies),
-        wholes[0][1].step,
-        wholes[0][1].world_size,
-    )
+    shared = _read_section_tree(wholes, SectionKind.SHARED)
+    here = index_local_sections(copies)
+    step = wholes[0][1].step
+    saved_by = wholes[0][1].world_size
     if saved_by == world_size:
         if rank not in here:
             raise StateError(f"{shm / folder} lacks the state of rank {rank}")
@@ -118,7 +122,8 @@ def open_copies(
 def _read_section_tree(slots: Sequence[tuple[Path, SlotHeader]], part: SectionKind) -> Any:
     """Return the tree of a part whose arrays are divided among ``slots``."""
     opened = [_open_section(path, header, part) for path, header in slots]
-    first, files = opened[0][0], {name: (file, size) for found, file in opened for name, (_, size) in found.places.items()}
+    first = opened[0][0]
+    files = {name: (file, size) for found, file in opened for name, (_, size) in found.places.items()}
     leaves = []
     for spec in specs_from_json(first.tree.leaves):
         file, size = files.get(spec.path, (None, 0))

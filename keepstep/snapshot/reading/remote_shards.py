@@ -103,7 +103,8 @@ class RemoteCopies:
 def _read_frames(stream: BinaryIO, count: int) -> Iterator[memoryview]:
     buffer = memoryview(bytearray())
     for _ in range(count):
-        if len(head := stream.read(FRAME.size)) < FRAME.size:
+        head = stream.read(FRAME.size)
+        if len(head) < FRAME.size:
             raise StateError("the agent closed the connection")
         is_error, size, checksum = FRAME.unpack(head)
         if size > len(buffer):

@@ -25,14 +25,19 @@ class OldRankSummary(NamedTuple):
     """What all new ranks learn about an old one. It is sent as JSON."""
 
     form: int  # a checksum
-    free: list[int]  # a checksum of each value that may differ between ranks, such as a random generator
-    boxes: list[list[list[int]]]  # [offset, shape] of its pieces; once for all arrays that are sharded alike
+    # A checksum of each value that may differ between ranks, such as a random generator.
+    free: list[int]
+    # [offset, shape] of its pieces; once for all arrays that are sharded alike.
+    boxes: list[list[list[int]]]
     has_lead: bool  # see ``RankLocalState.lead``
 
 
 def summarize_rank(rank: int, tree: dict[str, Any]) -> tuple[OldRankSummary, dict[SavedArray, int]]:
     """Return (the summary of an old rank's own tree, the index of each piece in its ``boxes``). Arrays count by their digests."""
-    outline, form, free, stages = _OutlineBuilder(rank), [], [], list_local_states(tree)
+    outline = _OutlineBuilder(rank)
+    form = []
+    free = []
+    stages = list_local_states(tree)
     for generators, own in stages:
         loose = {name: part for name, part in own.parts.items() if name in generators or name in own.lead}
         refused = [key for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]
@@ -58,7 +63,8 @@ class _OutlineBuilder:
             return type(node).__name__, [(key, self.of(value)) for key, value in node.items()]
         if isinstance(node, list | tuple):
             return type(node).__name__, node if SCALARS.issuperset(map(type, node)) else [self.of(value) for value in node]
-        if isinstance(node, SavedArray):  # without a digest, it must not pass as equal to that of another rank
+        # Without a digest, it must not pass as equal to that of another rank.
+        if isinstance(node, SavedArray):
             return node.spec.kind, node.spec.dtype, node.shape, node.digest, self._rank if node.digest is None else None
         return node
 
@@ -78,7 +84,9 @@ class OldRankSample:
     New ranks choose different ones where they can, or all would ask the same node."""
 
     def __init__(self, summaries: Sequence[OldRankSummary], rank: int, world_size: int) -> None:
-        self._summaries, self._near, base = summaries, rank * len(summaries) // world_size, rank % len(summaries)
+        self._summaries = summaries
+        self._near = rank * len(summaries) // world_size
+        base = rank % len(summaries)
         forms: dict[int, list[int]] = defaultdict(list, {summaries[base].form: []})
         for old, summary in enumerate(summaries):
             forms[summary.form].append(old)
@@ -113,7 +121,8 @@ class OldRankSample:
 
 def _distribute_pieces(node: Any, known: dict[SavedArray, ShardLocations], holder: Callable[[int], ArraySource]) -> None:
     if is_sharded_node(node):
-        if sources := [(array, known[array]) for _, array in node["pieces"] if array in known]:
+        sources = [(array, known[array]) for _, array in node["pieces"] if array in known]
+        if sources:
             node["pieces"] = DistributedPieces(sources, holder)
     elif isinstance(node, dict | list | tuple):
         for value in node.values() if isinstance(node, dict) else node:

@@ -27,7 +27,8 @@ NOT_LOCKED = (
 
 def devices_of(arrays: Sequence[Any]) -> set[Any]:
     """Return the accelerators that hold any of the arrays."""
-    if (kind := accelerator_type()) is None:
+    kind = accelerator_type()
+    if kind is None:
         return set()
     return {device for device in {array.device for array in arrays if not getattr(array, "is_cpu", True)} if device.type == kind}
 
@@ -41,7 +42,8 @@ def copy_to_host(parts: SectionCopies, devices: set[Any], is_locked: bool) -> li
     """Copy the tensors on ``devices``, and wait. Return the arrays of all parts, with targets instead of those."""
     torch = sys.modules["torch"]
     for device in devices:
-        torch.accelerator.synchronize(device)  # the script may still write on streams that we don't know
+        # The script may still write on streams that we don't know.
+        torch.accelerator.synchronize(device)
     with torch.no_grad():
         result = _queue_copies(parts, devices, is_locked)
     for device in devices:
@@ -82,7 +84,8 @@ class SideStreamCopy:
     def queue(self, parts: SectionCopies, is_locked: bool) -> list[Any]:
         """Like ``copy_to_host``, without the wait. It copies tensors on the host at once, so that no live tensor is returned."""
         arrays = _queue_copies(parts, {*self._ready, self._torch.device("cpu")}, is_locked)
-        # What is still on a device is in the slot already. If the slot's copy is damaged, it is too late to repair it.
+        # What is still on a device is in the slot already. If the slot's copy is damaged, it is too
+        # late to repair it.
         return [one if getattr(one, "is_cpu", True) else self._torch.empty(0, device="meta") for one in arrays]
 
     def fetch(self, *lists: Sequence[Any]) -> list[list[Any]]:
@@ -106,7 +109,8 @@ class SideStreamCopy:
     def hold_current_stream(self) -> None:
         """Make the caller's streams wait for the download. The host goes on."""
         for device, done in self._done.items():
-            if (stream := self._torch.accelerator.current_stream(device)) not in self.holds:
+            stream = self._torch.accelerator.current_stream(device)
+            if stream not in self.holds:
                 begun = stream.record_event(self._torch.Event(device, enable_timing=True))
                 stream.wait_event(done)
                 self.holds[stream] = begun, stream.record_event(self._torch.Event(device, enable_timing=True))
@@ -126,7 +130,8 @@ class PageLock:
         vendor = next((row for row in vendors.VENDORS if getattr(version, row.build, None)), None)
         if vendor is None:
             return
-        # A failure stays in the thread's "last error", and torch would raise it at the script's next kernel. So use another thread.
+        # A failure stays in the thread's "last error", and torch would raise it at the script's
+        # next kernel. So use another thread.
         thread = threading.Thread(target=self._lock, args=(vendor, memory, device), name="keepstep-page-lock")
         with contextlib.suppress(RuntimeError):  # some versions of Python start no threads at exit
             thread.start()
@@ -153,7 +158,8 @@ def _using_device(device: Any) -> Any:
 
 
 def _unlock(vendor: vendors.GpuVendor, address: int, memory: mmap.mmap, device: Any, owner: int) -> None:
-    if os.getpid() != owner:  # a fork must not call the driver, nor unmap addresses that it may have reused
+    # A fork must not call the driver, nor unmap addresses that it may have reused.
+    if os.getpid() != owner:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(memory))
         return
     with contextlib.suppress(RuntimeError), _using_device(device):  # the GPU may be broken

@@ -22,7 +22,8 @@ def fingerprint_tensors(tensors: Mapping[int, Any]) -> dict[int, Hashable]:
     torch = sys.modules["torch"]
     by_device: dict[Any, dict[int, Any]] = defaultdict(dict)
     for key, tensor in tensors.items():
-        if (words := _words(tensor)) is not None:
+        words = _words(tensor)
+        if words is not None:
             by_device[tensor.device][key] = words.split(WORDS)
     found: dict[int, Hashable] = {}
     for device, chunked in by_device.items():
@@ -38,7 +39,8 @@ def fingerprint_tensors(tensors: Mapping[int, Any]) -> dict[int, Hashable]:
 def _words(tensor: Any) -> Any:
     """Return the tensor's memory as a vector of integers. Return None if it has gaps, or does not hold the values as they are."""
     torch = sys.modules["torch"]
-    dense = tensor.detach().permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))  # such as channels_last
+    # Such as channels_last.
+    dense = tensor.detach().permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
     if not dense.is_contiguous() or dense.is_neg() or dense.is_conj():
         return None
     data = dense.view(-1).view(torch.uint8)
@@ -49,5 +51,6 @@ def _words(tensor: Any) -> Any:
 def _keys(device: Any) -> Any:
     import numpy as np
 
-    keys = np.random.default_rng(SEED).integers(-(2**63), 2**63, WORDS, np.int64) | 1  # the script's generators stay untouched
+    # The script's generators stay untouched.
+    keys = np.random.default_rng(SEED).integers(-(2**63), 2**63, WORDS, np.int64) | 1
     return sys.modules["torch"].from_numpy(keys).to(device)

@@ -29,7 +29,8 @@ class FrozenArrayDetector:
     def observe(self, path: str, content: ArrayContent, fingerprint: Hashable = None) -> None:
         """Note what a snapshot has found in an array, with its fingerprint on a device if it was taken."""
         before, earlier = self._seen.get(path, (None, None))
-        if (before, earlier) == (content, fingerprint):  # once is not enough: the script may write between fingerprint and download
+        # Once is not enough: the script may write between fingerprint and download.
+        if (before, earlier) == (content, fingerprint):
             self._proven[path] = content, fingerprint
         self._seen[path] = content, fingerprint
         if before == content:

@@ -50,7 +50,9 @@ class _ImageChecksums:
     """The checksums of an image that is filled from its start."""
 
     def __init__(self, image: memoryview) -> None:
-        self._image, self._done, self._sums = image, 0, bytearray()
+        self._image = image
+        self._done = 0
+        self._sums = bytearray()
 
     def filled(self, end: int) -> None:
         end -= end % BLOCK
@@ -71,7 +73,9 @@ class ArrayCopier:
     def __init__(
         self, memory: mmap.mmap, base: int, size: int, specs: Sequence[LeafSpec], layout: SafetensorsLayout, frozen: FrozenArrayDetector
     ) -> None:
-        self._memory, self._frozen, self._layout = memory, frozen, layout
+        self._memory = memory
+        self._frozen = frozen
+        self._layout = layout
         self._view = memoryview(memory)[base : base + size]
         self._address = ctypes.addressof(ctypes.c_char.from_buffer(memory, base))
         self.targets: dict[int, Any] = {}
@@ -85,7 +89,8 @@ class ArrayCopier:
     def _batches(self, base: int, specs: Sequence[LeafSpec], layout: SafetensorsLayout) -> list[_SmallArrays | _LargeArray]:
         work: list[_SmallArrays | _LargeArray] = []
         for i in sorted((i for i, s in enumerate(specs) if s.size), key=lambda i: layout.offsets[i]):
-            spec, start = specs[i], layout.offsets[i]
+            spec = specs[i]
+            start = layout.offsets[i]
             end = start + spec.size
             view = self.targets[i] = (_torch_view if spec.kind == "torch" else _numpy_view)(self._memory, spec, base + start)
             if spec.size >= LARGE:
@@ -117,10 +122,14 @@ class ArrayCopier:
         A tensor that is not ``missing`` may be a meta tensor. Then it raises OSError if the image's copy is damaged."""
         torch = sys.modules.get("torch")
         present = {i for i in self._present if not arrays[i].is_cpu}
-        prints, self._present, self._fingerprints, self.written = self._fingerprints, set(), {}, 0
+        prints = self._fingerprints
+        self._present = set()
+        self._fingerprints = {}
+        self.written = 0
         with torch.no_grad() if torch is not None else contextlib.nullcontext():
             sums, held = self._copy(arrays, present)
-            if damaged := {i for i in present if held[i] != self._held[i]}:
+            damaged = {i for i in present if held[i] != self._held[i]}
+            if damaged:
                 self._held = {}  # if the repair fails, the next copy downloads them
                 if any(arrays[i].is_meta for i in damaged):
                     raise OSError("a frozen tensor has changed in shared memory")
@@ -133,9 +142,11 @@ class ArrayCopier:
 
     def _copy(self, arrays: Sequence[Any], present: set[int]) -> tuple[bytes, dict[int, ArrayContent]]:
         """Return the checksums, and the contents of the arrays that may be frozen."""
-        prefix, end = self._layout.prefix, self._layout.size
+        prefix = self._layout.prefix
+        end = self._layout.size
         self._view[: len(prefix)] = prefix
-        self._view[end:] = bytes(len(self._view) - end)  # zero the padding, so that equal arrays give equal images
+        # Zero the padding, so that equal arrays give equal images.
+        self._view[end:] = bytes(len(self._view) - end)
         sums = _ImageChecksums(self._view)
         for batch in self._work:
             if isinstance(batch, _SmallArrays):
@@ -160,7 +171,8 @@ class ArrayCopier:
             _assign(batch.view, array)
         compare = batch.path not in self._frozen.changing
         for block in range(batch.start - batch.start % BLOCK, batch.end, BLOCK):
-            start, end = max(block, batch.start), min(block + BLOCK, batch.end)
+            start = max(block, batch.start)
+            end = min(block + BLOCK, batch.end)
             if source is None:
                 self.written += end - start
             elif not compare or _memcmp(self._address + start, source + start - batch.start, end - start):

@@ -45,7 +45,8 @@ def check_parity_capacity(shm: Path, sizes: Mapping[int, int], parity: int) -> N
     files = NodeFiles(shm)
     slots = sum(size * max(0, 2 - sum(files.snapshot(rank, slot).exists() for slot in range(SLOTS))) for rank, size in sizes.items())
     wanted = (slots + parity) * MARGIN
-    if (missing := wanted - reclaim_memory(shm, wanted)) > 0:
+    missing = wanted - reclaim_memory(shm, wanted)
+    if missing > 0:
         remedy = f"Enlarge shared memory ({shm.parent}) and the memory limit, or use more nodes"
         raise StateError(f"a node lacks {math.ceil(missing / 2**20):,} MiB of memory for it. {remedy}")
 
@@ -60,7 +61,8 @@ def _count_held(shm: Path) -> int:
     for slot in shm.glob(NodeFiles(shm).snapshot("*", "*").name):
         with contextlib.suppress(FileNotFoundError):  # its rank has just dropped it
             status = slot.stat()
-            held += max(status.st_size, status.st_blocks * 512)  # while its rank allocates it, only the blocks grow
+            # While its rank allocates it, only the blocks grow.
+            held += max(status.st_size, status.st_blocks * 512)
     return held
 
 
@@ -70,7 +72,8 @@ def no_capacity_error(shm: Path, size: int, local_ranks: int, error: OSError | N
     try:
         there = f"{_capacity_bytes(shm, evict=True) * MARGIN / 2**20:,.0f} MiB are available"
     except OSError as unreadable:
-        there, error = "its folder cannot be read", unreadable
+        there = "its folder cannot be read"
+        error = unreadable
     return NoRoomForSnapshots(
         f"Cannot save the training state{f' ({error.strerror})' if error else ''}. One snapshot needs {needed:,.0f} MiB on this node, and "
         f"{there}. Enlarge shared memory ({shm.parent}) and the memory limit to hold {SLOTS * needed:,.0f} MiB, or use larger nodes. "

@@ -18,11 +18,15 @@ class SnapshotDraft:
     ``cold``: memory had to be reserved or page-locked. ``written`` counts bytes."""
 
     def __init__(self, slot: SlotFile, header: SlotHeader, plan: SlotPlan, arrays: list[Any], texts: tuple[bytes, bytes]) -> None:
-        self.slot, self.header, self.arrays = slot, header, arrays
-        self._plan, self._texts = plan, texts
+        self.slot = slot
+        self.header = header
+        self.arrays = arrays
+        self._plan = plan
+        self._texts = texts
         self.specs = plan.shared.specs + plan.own.specs
         self.devices = devices_of(arrays)
-        self.cold, self.written = False, 0
+        self.cold = False
+        self.written = 0
 
     def open(self) -> None:
         """Raises OSError if shared memory is full."""
@@ -31,7 +35,8 @@ class SnapshotDraft:
 
     def parts(self, arrays: Sequence[Any]) -> list[tuple[Sequence[Any], ArrayCopier]]:
         """Return (arrays, their copier) of both parts."""
-        count, (shared, own) = len(self._plan.shared.specs), self.slot.copiers
+        count = len(self._plan.shared.specs)
+        (shared, own) = self.slot.copiers
         return [(arrays[:count], shared), (arrays[count:], own)]
 
     def fill(self, arrays: Sequence[Any]) -> None:

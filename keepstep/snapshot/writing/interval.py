@@ -14,7 +14,9 @@ from collections import deque
 from statistics import median
 
 SHARE = 0.01  # of the training time that snapshots may take
-LOW_SHARE, SHORT_GAP_S = 0.005, 2.0  # a failure then repeats at most 1 s more, which 200 s of training have saved
+# A failure then repeats at most 1 s more, which 200 s of training have saved.
+LOW_SHARE = 0.005
+SHORT_GAP_S = 2.0
 WINDOW = 64  # recent steps considered
 FEWEST_STALLS = 3  # to lengthen the interval; with fewer, one slow snapshot would decide
 FIRST_DECISION_STEP = 8
@@ -59,10 +61,12 @@ class SnapshotInterval:
         """Return the smallest interval that is cheap enough, or the current one without observations."""
         if not self.auto or not self._steps or not self._stalls:
             return self.every
-        stall, step = median(self._stalls), median(self._steps)
+        stall = median(self._stalls)
+        step = median(self._steps)
         every = smallest_interval(stall, step * SHARE)
         if every > 1 and step > 0:
-            stall += median(self._sketches or [0.0])  # each snapshot now needs two samples of its own
+            # Each snapshot now needs two samples of its own.
+            stall += median(self._sketches or [0.0])
             relaxed = min(smallest_interval(stall, step * LOW_SHARE), int(SHORT_GAP_S / step))
             every = max(smallest_interval(stall, step * SHARE), relaxed)
         if len(self._stalls) < FEWEST_STALLS:

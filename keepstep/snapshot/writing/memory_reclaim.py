@@ -20,14 +20,16 @@ ADDRESSES = tuple(f"\0keepstep-copy-holder-{number}" for number in range(64))
 REQUEST = struct.Struct("<d")
 WAIT_S = 10.0  # a longer pause could count as a hang
 POLL_S = 0.02
-WINDOW_S = 600.0  # all waits in this time share WAIT_S, so that a frozen or false holder cannot slow each step
+# All waits in this time share WAIT_S, so that a frozen or false holder cannot slow each step.
+WINDOW_S = 600.0
 
 _waits: list[tuple[float, float]] = []  # start and duration
 
 
 def reclaim_memory(shm: Path, wanted: float) -> int:
     """Return ``free_bytes``. If these are fewer than ``wanted``, let copies give way first. Raises OSError."""
-    if (free := free_bytes(shm)) >= wanted:
+    free = free_bytes(shm)
+    if free >= wanted:
         return free
     with contextlib.ExitStack() as stack, selectors.DefaultSelector() as holders:
         for address in ADDRESSES:

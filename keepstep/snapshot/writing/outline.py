@@ -66,7 +66,9 @@ def _read_scalar(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
 
 def _build_shard_reader(node: dict[str, Any]) -> _LeafReader:
     """A large model has thousands of these nodes, so compare each one at once."""
-    shape, placements, offsets = node[SHARDED], node["placements"], [offset for offset, _ in node["pieces"]]
+    shape = node[SHARDED]
+    placements = node["placements"]
+    offsets = [offset for offset, _ in node["pieces"]]
 
     def read(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
         if type(value) is not dict or len(value) != 3 or value.get(SHARDED) != shape or value["placements"] != placements:

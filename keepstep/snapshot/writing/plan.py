@@ -25,7 +25,8 @@ class SectionPlan:
     specs: tuple[LeafSpec, ...]  # of these arrays
     layout: SafetensorsLayout
     text: str  # the description without scalars and frozen arrays
-    tied: dict[int, int]  # by index: the earlier array that is the same tensor. Only that one is written
+    # By index: the earlier array that is the same tensor. Only that one is written.
+    tied: dict[int, int]
     large: tuple[str, ...]  # paths of the large arrays that this rank writes
     frozen: FrozenArrayDetector
 

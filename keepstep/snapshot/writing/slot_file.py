@@ -26,7 +26,8 @@ _WORDS = struct.Struct("<II")  # state and pinned
 
 class SlotFile:
     def __init__(self, path: Path) -> None:
-        self.path, self._name = path, os.fsencode(path)
+        self.path = path
+        self._name = os.fsencode(path)
         self.memory: mmap.mmap | None = None
         self.capacity = 0
         self.header = read_header(path) or NOTHING
@@ -44,7 +45,8 @@ class SlotFile:
 
     def recreate(self) -> None:
         """Copy a removed slot into a new file. Give it up if it was never mapped, or if memory has no room for both. Raises OSError."""
-        old, size = self.memory, self.capacity
+        old = self.memory
+        size = self.capacity
         if old is None or free_bytes(self.path.parent) < size * MARGIN:
             self.drop()
             return
@@ -75,7 +77,8 @@ class SlotFile:
             cold = self._map(size)
         assert self.memory is not None
         if devices and self._page_lock is None:
-            self._page_lock, cold = PageLock(self.memory, next(iter(devices))), True
+            self._page_lock = PageLock(self.memory, next(iter(devices)))
+            cold = True
         if self._plan is not plan:
             _WORD.pack_into(self.memory, AT_STATE, WRITING)
             shared, own = plan.sizes
@@ -89,17 +92,26 @@ class SlotFile:
     def drop(self) -> None:
         self.path.unlink(missing_ok=True)
         self._page_lock = None
-        self._plan, self._copiers, self.memory, self.capacity, self.header = None, None, None, 0, NOTHING
+        self._plan = None
+        self._copiers = None
+        self.memory = None
+        self.capacity = 0
+        self.header = NOTHING
 
     def _map(self, size: int) -> bool:
-        self._page_lock, self._plan, self._copiers, self.memory = None, None, None, None  # releases the old mapping
+        # Releases the old mapping.
+        self._page_lock = None
+        self._plan = None
+        self._copiers = None
+        self.memory = None
         fd = open_owned_file(self.path, os.O_RDWR | os.O_CREAT)
         try:
             before = os.fstat(fd).st_size
             self.capacity = max(before, padded_size(size))
             if self.capacity > before:
                 os.posix_fallocate(fd, 0, self.capacity)
-            self.memory = mmap.mmap(fd, self.capacity, mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))  # saves page faults
+            # Saves page faults.
+            self.memory = mmap.mmap(fd, self.capacity, mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))
         finally:
             os.close(fd)
         return self.capacity > before
@@ -122,7 +134,9 @@ class SlotFile:
 
     def fill(self, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes]) -> int:
         """Copy and hash the arrays of both parts. Return the number of bytes that had to be written."""
-        memory, header, plan = self.memory, self.header, self._plan
+        memory = self.memory
+        header = self.header
+        plan = self._plan
         assert plan is not None
         assert memory is not None
         blocks = [copier.copy(part) for copier, part in zip(self.copiers, arrays, strict=True)]

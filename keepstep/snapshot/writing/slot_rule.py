@@ -42,7 +42,8 @@ def choose_slot(headers: Sequence[SlotHeader], verdict: RoundVerdict, limit: int
 def list_free_slots(headers: Sequence[SlotHeader], verdict: RoundVerdict) -> list[int]:
     """Return the indexes of the existing slots that may be overwritten, best first."""
     older = [header.step for header in headers if header.complete and header.step < verdict.first_pending]
-    safe = verdict.safe if verdict.safe in older else min(older, default=None)  # before the first round, ranks may share the oldest
+    # Before the first round, ranks may share the oldest.
+    safe = verdict.safe if verdict.safe in older else min(older, default=None)
     kept = safe, pending_step(headers, verdict)
     held = [header.complete and (header.pinned or header.step in kept) for header in headers]
     free = [i for i, header in enumerate(headers) if header is not NOTHING and not held[i]]

@@ -77,9 +77,11 @@ class SnapshotWriter:
         self._plan: SlotPlan | None = None
         self._frozen = FrozenArrayDetector(read_frozen_paths(shm, place.rank, restored))
         self.bytes_written = 0  # by the last snapshot; a slot keeps what has not changed
-        self._shm, self._rounds = shm, RoundFiles(shm)
+        self._shm = shm
+        self._rounds = RoundFiles(shm)
         self._verdict: RoundVerdict | None = None  # stays valid if a cleaner removes its file
-        self._owner, self._folder_wait_s = _find_owner(shm), FOLDER_WAIT_S
+        self._owner = _find_owner(shm)
+        self._folder_wait_s = FOLDER_WAIT_S
         self.shape_changes = 0  # number of times that the state's structure changed
         self.size = 0  # size in bytes of the last slot that was admitted
         self.limit = SLOTS  # number of slots that fit into memory
@@ -101,8 +103,10 @@ class SnapshotWriter:
         """Bring back the slots that a cleaner has removed, with their steps and pins. Call it between snapshots."""
         if not (self.has_removed_slots and self._await_folder()):
             return
-        with contextlib.suppress(OSError):  # the cleaner is still at work, so the next step tries again
-            for slot in sorted(self._slots, key=lambda slot: slot.header.sequence):  # without room, the oldest makes some
+        # The cleaner is still at work, so the next step tries again.
+        with contextlib.suppress(OSError):
+            # Without room, the oldest makes some.
+            for slot in sorted(self._slots, key=lambda slot: slot.header.sequence):
                 if slot.is_removed:
                     slot.recreate()
             NodeFiles(self._shm).slots_replaced().touch()
@@ -124,7 +128,8 @@ class SnapshotWriter:
 
     def agreed_step(self) -> int | None:
         """Return the newest step of which this rank knows that all ranks have it, or 0. None without rounds."""
-        if (verdict := self.verdict()) is None:
+        verdict = self.verdict()
+        if verdict is None:
             return None
         return verdict.agreed if any(slot.header.complete and slot.header.step == verdict.agreed for slot in self._slots) else 0
 
@@ -132,7 +137,8 @@ class SnapshotWriter:
         """Whether a snapshot of ``step`` is of use and has a slot.
 
         A last snapshot, or a checkpoint's without room for a third slot, may wait until a round has compared the ranks' steps."""
-        if (verdict := self.verdict()) is None or self.limit < 2:
+        verdict = self.verdict()
+        if verdict is None or self.limit < 2:
             return self._choose(pin) is not None
         self._newest()
         if not is_last and not (pin and not self._pinned()):
@@ -189,13 +195,15 @@ class SnapshotWriter:
             self._rounds.ring()
         elif self._neighbor is not None:
             self._neighbor.send(draft.slot.own_message())
-        self.newest, self.bytes_written = draft.header.step, draft.written
+        self.newest = draft.header.step
+        self.bytes_written = draft.written
 
     def _admit(self, size: int) -> None:
         """Check for room before creating or growing a slot, and free slots that no longer fit."""
         self.size = size
         newest = self._newest()
-        has_one = newest is not None and padded_size(newest.header.end) >= size - SPARE  # however full memory gets, it can reuse that
+        # However full memory gets, it can reuse that.
+        has_one = newest is not None and padded_size(newest.header.end) >= size - SPARE
         self.limit = min(self.limit, max(has_one, count_fitting_slots(self._shm, size, self._place.local_world_size)))
         made = [s for s in self._slots if s.exists]
         for slot in self._spare()[: max(0, len(made) - max(1, self.limit))]:
@@ -235,7 +243,8 @@ class SnapshotWriter:
 
     def readmit(self) -> None:
         """Make the next ``write`` look for room again."""
-        self.size, self.limit = 0, SLOTS
+        self.size = 0
+        self.limit = SLOTS
 
     def pin_newest(self) -> None:
         """Pin the newest complete slot, unless another one is pinned."""
@@ -293,7 +302,8 @@ class SnapshotWriter:
         if self.limit > 1 and (verdict := self.verdict()) is not None:
             index = slot_rule.choose_slot([slot.header for slot in self._slots], verdict, self.limit, urgent=pin)
             return None if index is None else self._slots[index]
-        if usable := self._unheld(newest):
+        usable = self._unheld(newest)
+        if usable:
             return usable[0]
         missing = [s for s in self._slots if not s.exists]
         if missing and SLOTS - len(missing) < self.limit:
@@ -303,7 +313,8 @@ class SnapshotWriter:
     def _read_state(self, shared: Any, own: Any) -> tuple[SlotPlan, tuple[list[Any], list[Any]], tuple[list[Any], list[Any]]]:
         """Return (layout, (arrays, scalars) of the shared part, (arrays, scalars) of the own part)."""
         if self._plan is not None:
-            known, mine = self._plan.shared.read(shared), self._plan.own.read(own)
+            known = self._plan.shared.read(shared)
+            mine = self._plan.own.read(own)
             if known is not None and mine is not None:
                 return self._plan, known, mine
         place = self._place
@@ -357,6 +368,7 @@ class ThirdSlotAllocator:
 
     def _start(self, work: Callable[[], None]) -> None:
         thread = threading.Thread(target=work, name="keepstep-slot", daemon=True)
-        with contextlib.suppress(RuntimeError):  # no thread is left, so a snapshot creates the slot when it needs it
+        # No thread is left, so a snapshot creates the slot when it needs it.
+        with contextlib.suppress(RuntimeError):
             thread.start()
             self._thread = thread

@@ -25,7 +25,8 @@ def decode_cursor(kind: str, cursor: str, shape: tuple[type, ...]) -> CursorKey:
         padded = cursor.encode("ascii") + b"=" * (-len(cursor) % 4)
         made_for, *key = json.loads(base64.b64decode(padded, altchars=b"-_", validate=True))
     except (ValueError, TypeError, binascii.Error):
-        made_for, key = None, []
+        made_for = None
+        key = []
     if made_for != kind or tuple(map(type, key)) != shape or not all(map(_is_storable, key)):
         raise BadCursorError(f"not valid for the list of {kind}; send next_cursor from the previous page unchanged, or leave it out")
     return tuple(key)

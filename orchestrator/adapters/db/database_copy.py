@@ -25,7 +25,8 @@ def copy_database(source: Engine, target: Engine) -> int:
             reader.execute(text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
             disable_timeouts(reader)
         schema.create_schema(writer, schema.read_revision(reader))
-        # Only the migrations know the tables of an older schema. A SQLite file holds nothing but ours.
+        # Only the migrations know the tables of an older schema. A SQLite file holds nothing but
+        # ours.
         tables = MetaData()
         tables.reflect(writer if writer.dialect.name == "sqlite" else reader, only=lambda name, _: name != "alembic_version")
         return sum(_copy_table(table, reader, writer) for table in tables.sorted_tables)

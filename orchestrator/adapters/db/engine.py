@@ -24,7 +24,9 @@ from orchestrator.errors import Unavailable
 
 WAIT_S = 10
 _MEANWHILE = "; running jobs continue without it"
-_UNDEFINED_TABLE, _READ_ONLY = "42P01", "25006"  # SQLSTATE codes of PostgreSQL
+# SQLSTATE codes of PostgreSQL.
+_UNDEFINED_TABLE = "42P01"
+_READ_ONLY = "25006"
 _SQLITE_OUTAGES = frozenset(
     {
         sqlite3.SQLITE_BUSY,
@@ -40,7 +42,8 @@ _SQLITE_OUTAGES = frozenset(
 _write_locks: WeakKeyDictionary[Engine, threading.Lock] = WeakKeyDictionary()
 _WRITE = "keepstep_write"
 FAILURES: Counter[str] = Counter()  # failed transactions since this process started
-# Our transactions never pause between statements. One that is idle for seconds belongs to a suspended server and blocks all others.
+# Our transactions never pause between statements. One that is idle for seconds belongs to a
+# suspended server and blocks all others.
 _POSTGRES_OPTIONS = f"-c lock_timeout={WAIT_S}s -c statement_timeout=15s -c idle_in_transaction_session_timeout=3s"
 _POSTGRES_SOCKET = {"connect_timeout": 5, "keepalives_idle": 5, "keepalives_interval": 2, "keepalives_count": 3, "tcp_user_timeout": 10_000}
 
@@ -140,7 +143,8 @@ def _lacks_table(error: DBAPIError) -> bool:
 
 def _is_outage(error: DBAPIError) -> bool:
     """Return whether the database failed, not the statement."""
-    if isinstance(error.orig, sqlite3.Error):  # SQLite raises OperationalError for wrong statements too
+    # SQLite raises OperationalError for wrong statements too.
+    if isinstance(error.orig, sqlite3.Error):
         return getattr(error.orig, "sqlite_errorcode", 0) & 0xFF in _SQLITE_OUTAGES
     read_only = getattr(error.orig, "sqlstate", None) == _READ_ONLY
     return isinstance(error, OperationalError) or error.connection_invalidated or read_only
@@ -151,7 +155,8 @@ def _one_line(error: DBAPIError, remedy: str) -> str:
 
 
 def _sqlite(url: URL) -> Engine:
-    if (path := sqlite_path(url)) is None:
+    path = sqlite_path(url)
+    if path is None:
         engine = create_engine(url, poolclass=StaticPool, connect_args={"check_same_thread": False})
     else:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -165,15 +170,18 @@ def _sqlite(url: URL) -> Engine:
 
 
 def _set_up_sqlite(connection: Any, _record: Any) -> None:
-    connection.isolation_level = None  # keeps the driver from opening transactions: _begin_sqlite does
+    # Keeps the driver from opening transactions: _begin_sqlite does.
+    connection.isolation_level = None
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("PRAGMA journal_mode = WAL")
-    # NORMAL could lose a commit in a power failure, such as the placement of a group that already trains.
+    # NORMAL could lose a commit in a power failure, such as the placement of a group that already
+    # trains.
     connection.execute("PRAGMA synchronous = FULL")
 
 
 def _begin_sqlite(connection: Connection) -> None:
-    # Writers lock at the start. A reader that becomes a writer would fail at once instead of waiting.
+    # Writers lock at the start. A reader that becomes a writer would fail at once instead of
+    # waiting.
     connection.exec_driver_sql("BEGIN IMMEDIATE" if connection.get_execution_options().get(_WRITE) else "BEGIN")
 
 
@@ -181,7 +189,8 @@ def _postgresql(url: URL) -> Engine:
     if url.drivername == "postgresql":
         url = url.set(drivername="postgresql+psycopg")
     wanted: dict[str, str | int] = {"options": _POSTGRES_OPTIONS, "application_name": "keepstep", **_POSTGRES_SOCKET}
-    arguments = {name: value for name, value in wanted.items() if name not in url.query}  # settings in the URL win
+    # Settings in the URL win.
+    arguments = {name: value for name, value in wanted.items() if name not in url.query}
     engine = create_engine(url, connect_args=arguments, pool_pre_ping=True, pool_size=8, max_overflow=8, pool_timeout=WAIT_S)
     event.listen(engine, "do_connect", _connect_postgresql)
     return engine

@@ -27,7 +27,8 @@ T = TypeVar("T")
 _ADAPTERS: dict[type, TypeAdapter[Any]] = {cls: TypeAdapter(cls) for cls in (Job, Attempt, JobEvent, Incident, TrackedCheckpoint)}
 _RANKS = TypeAdapter(tuple[RankReport, ...])
 MANY_RANKS = 250_000  # characters; about 256 ranks
-# Release 0.2 stored these columns as a job reported them. Their empty values stand in for unreadable ones.
+# Release 0.2 stored these columns as a job reported them. Their empty values stand in for
+# unreadable ones.
 _REPORTED = {"metrics": "{}", "failures": "[]", "open_incidents": "[]", "saving": "null", "pace": "{}", "ranks": "[]"}
 
 
@@ -121,7 +122,8 @@ def _decode_json(name: str, text: str) -> Any:
     return _spec(text) if name == "spec" else from_json(text)
 
 
-@lru_cache(maxsize=8)  # they change seldom, but each reconciler pass and each page of a list reads them
+# They change seldom, but each reconciler pass and each page of a list reads them.
+@lru_cache(maxsize=8)
 def _many_ranks(text: str) -> tuple[RankReport, ...]:
     return _RANKS.validate_python(from_json(text))
 

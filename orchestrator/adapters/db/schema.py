@@ -57,7 +57,8 @@ def upgrade_schema(engine: Engine) -> str | None:
 
 def read_revision(connection: Connection) -> str:
     """Return the revision of a database that has tables. Raises SchemaTooNew, SchemaTooOld."""
-    if (current := _known_revision(connection)) is None:
+    current = _known_revision(connection)
+    if current is None:
         raise SchemaTooOldError("database: it has no tables of KeepStep; check --state-dir and KEEPSTEP_DATABASE_URL")
     return current
 
@@ -96,7 +97,8 @@ def require_columns(engine: Engine) -> None:
         triggers = _find_missing_triggers(connection)
     found = {f"{table}.{column['name']}" for (_, table), columns in tables.items() for column in columns}
     columns = sorted({str(column) for table in METADATA.tables.values() for column in table.columns} - found)
-    if missing := [f"column {name}" for name in columns] + triggers:
+    missing = [f"column {name}" for name in columns] + triggers
+    if missing:
         raise SchemaTooOldError(
             f"database: the {missing[0]} is missing, and no upgrade adds it. `keepstep db check` lists all differences. "
             "Restore a backup, or start with a new database"

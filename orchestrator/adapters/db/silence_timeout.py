@@ -29,9 +29,11 @@ class TimeoutConnection(psycopg.Connection[Any]):
     def _watched(self, gen: PQGen[T]) -> PQGen[T]:
         """Run ``gen`` and check the silence. psycopg resumes it several times a second, with a false value if no data came."""
         try:
-            wanted, since = next(gen), time.monotonic()
+            wanted = next(gen)
+            since = time.monotonic()
             while True:
-                if ready := (yield wanted):
+                ready = yield wanted
+                if ready:
                     since = time.monotonic()
                 elif self.silence_limit_s is not None and time.monotonic() - since > self.silence_limit_s:
                     self.close()

@@ -57,7 +57,8 @@ def insert_job(connection: Connection, job: Job, event: JobEvent, sealed: str | 
 
 
 def insert_references(connection: Connection, job_id: str, references: Iterable[DataReference]) -> None:
-    if rows := [encode_row(REFERENCES, reference) | {"job_id": job_id} for reference in set(references)]:
+    rows = [encode_row(REFERENCES, reference) | {"job_id": job_id} for reference in set(references)]
+    if rows:
         connection.execute(insert(REFERENCES), rows)
 
 

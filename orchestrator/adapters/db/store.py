@@ -87,13 +87,19 @@ class SqlStore(JobQueries):
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine, SERVER)
-        self._write_probe, self.capacity = WriteProbe(engine), SqlCapacity(engine)
-        self.nodes, self.outbox, self.ledger = SqlNodes(engine), SqlOutbox(engine), SqlLedger(engine)
+        self._write_probe = WriteProbe(engine)
+        self.capacity = SqlCapacity(engine)
+        self.nodes = SqlNodes(engine)
+        self.outbox = SqlOutbox(engine)
+        self.ledger = SqlLedger(engine)
         self._open_jobs = OpenJobCache(engine)
         self.stored_bytes = SqlStoredBytes(engine)
-        self.sets, self.limits = SqlExperiments(engine), SqlCostLimits(engine)
+        self.sets = SqlExperiments(engine)
+        self.limits = SqlCostLimits(engine)
         self.references = SqlReferences(engine)
-        self.people, self.projects, self.audit = SqlAccounts(engine), SqlProjects(engine), SqlAudit(engine)
+        self.people = SqlAccounts(engine)
+        self.projects = SqlProjects(engine)
+        self.audit = SqlAudit(engine)
 
     def queries(self, principal: Principal) -> JobQueries:
         """Return the queries for ``principal``, without a way to write."""
@@ -121,7 +127,8 @@ class SqlStore(JobQueries):
         with write_transaction(self._engine) as connection:
             lock_sources(connection, references, job)
             active = _active_retry(connection, job)
-            if (existing := self._by_key(connection, active or job, idempotency_key, body_hash) or active) is not None:
+            existing = self._by_key(connection, active or job, idempotency_key, body_hash) or active
+            if existing is not None:
                 return existing, False
             if limits is not None:
                 enforce_user_limits(connection, job, limits)
@@ -136,9 +143,11 @@ class SqlStore(JobQueries):
         Raises Refused ``checkpoint_pinned``, ``member_in_use``."""
         with write_transaction(self._engine) as connection:
             lock_jobs(connection, [job_id])
-            if listed := find_active_experiment(connection, job_id):  # first, because a set hands its need on to a new member
+            listed = find_active_experiment(connection, job_id)
+            if listed:  # first, because a set hands its need on to a new member
                 raise RefusedError("member_in_use", f"{listed} still needs job {job_id} or its members; delete {listed} first")
-            if dependents := find_job_dependents(connection, job_id):
+            dependents = find_job_dependents(connection, job_id)
+            if dependents:
                 return dependents
             _refuse_pinned(connection, job_id)
             connection.execute(update(JOBS).where(JOBS.c.id == job_id).values(deleting_at=now))
@@ -278,7 +287,8 @@ class SqlStore(JobQueries):
         """Delete a job with all its rows. Its usage and its share in the counters stay."""
         mine = JOBS.c.id == escape_column(job_id)
         with write_transaction(self._engine) as connection:
-            if connection.execute(select(JOBS.c.id).where(mine).with_for_update()).first() is not None:  # else it is archived already
+            # Else it is archived already.
+            if connection.execute(select(JOBS.c.id).where(mine).with_for_update()).first() is not None:
                 archive_job_metrics(connection, escape_column(job_id))
                 keep_labels(connection, escape_column(job_id))
                 connection.execute(delete(JOBS).where(mine))
@@ -303,7 +313,8 @@ class SqlStore(JobQueries):
                 before, url = before.rstrip("/"), url.rstrip("/")
                 there = CHECKPOINTS.c.url.startswith(f"{before}/", autoescape=True)
                 connection.execute(update(CHECKPOINTS).where(there).values(url=func.replace(CHECKPOINTS.c.url, f"{before}/", f"{url}/")))
-                old, new = (f'"url":{to_json(f"{place}/").decode()[:-1]}' for place in (before, url))  # the JSON that ``rows`` writes
+                # The JSON that ``rows`` writes.
+                old, new = (f'"url":{to_json(f"{place}/").decode()[:-1]}' for place in (before, url))
                 started = JOBS.c.origin.contains(old, autoescape=True)
                 connection.execute(update(JOBS).where(started).values(origin=func.replace(JOBS.c.origin, old, new)))
 
@@ -360,9 +371,11 @@ def _active_retry(connection: Connection, job: Job) -> Job | None:
 
 def _refuse_pinned(connection: Connection, job_id: str) -> None:
     is_pinned = CHECKPOINTS.c.pinned_at.is_not(None)
-    if steps := sorted(connection.scalars(select(CHECKPOINTS.c.step).where(CHECKPOINTS.c.job_id == job_id, is_pinned))):
+    steps = sorted(connection.scalars(select(CHECKPOINTS.c.step).where(CHECKPOINTS.c.job_id == job_id, is_pinned)))
+    if steps:
         raise RefusedError(
             "checkpoint_pinned", f"job {job_id} has pinned checkpoints (steps {', '.join(map(str, steps))}); unpin them first"
         )
-    if member := connection.scalar(select(JOBS.c.id).join(CHECKPOINTS).where(JOBS.c.member_of == job_id, is_pinned).limit(1)):
+    member = connection.scalar(select(JOBS.c.id).join(CHECKPOINTS).where(JOBS.c.member_of == job_id, is_pinned).limit(1))
+    if member:
         raise RefusedError("checkpoint_pinned", f"its member {member} has a pinned checkpoint; unpin it first")

@@ -52,11 +52,13 @@ def _job_id(*, primary_key: bool = False) -> Column[Any]:
 
 
 def _project() -> Column[Any]:
-    return Column("project", Text, nullable=False, server_default=DEFAULT_PROJECT)  # servers of 0.1 do not write it
+    # Servers of 0.1 do not write it.
+    return Column("project", Text, nullable=False, server_default=DEFAULT_PROJECT)
 
 
 def _member_of() -> Column[Any]:
-    return Column("member_of", Text, nullable=False, server_default=text("''"))  # as text, or Alembic sees a difference in SQLite
+    # As text, or Alembic sees a difference in SQLite.
+    return Column("member_of", Text, nullable=False, server_default=text("''"))
 
 
 def _added_json(name: str, default: str) -> Column[Any]:
@@ -118,7 +120,8 @@ JOBS = Table(
     _added_json("cost_limit", "null"),
     _number("stop_at", null=True),
     _added_json("chosen", "[]"),
-    Column("references_recorded", Boolean, nullable=False, server_default=false(), index=True),  # servers of 0.2 record none
+    # Servers of 0.2 record none.
+    Column("references_recorded", Boolean, nullable=False, server_default=false(), index=True),
     Column("message_source", Text, nullable=False, server_default="control"),
     _added_json("protection", "{}"),
     _number("paused_attempt", null=True),
@@ -130,13 +133,15 @@ JOBS = Table(
     Index(None, "project", "state"),
     Index(None, "user", "state"),
     Index(None, "parent"),
-    Index(None, "state", "created_at", "id", "name"),  # with the name, a search reads only the index
+    # With the name, a search reads only the index.
+    Index(None, "state", "created_at", "id", "name"),
     Index(None, "ended_at", "id"),
     Index(None, "name"),
     Index(None, "created_at", "id"),
 )
 
-# A random number for each job that is not final. These triggers renew it with each write to the job or its attempts: see ``open_jobs``.
+# A random number for each job that is not final. These triggers renew it with each write to the job
+# or its attempts: see ``open_jobs``.
 JOB_STAMPS = Table("job_stamps", METADATA, _job_id(primary_key=True), _number("stamp"))
 TRIGGERS = frozenset(f"stamp_{table}_{verb}" for table in ("jobs", "attempts") for verb in ("insert", "update", "delete"))
 
@@ -171,7 +176,8 @@ DELETED_UPLOADS = Table("deleted_uploads", METADATA, Column("id", Text, primary_
 
 REPORTS = Table("reports", METADATA, _job_id(primary_key=True), _json("report"))  # of studies
 
-# Not in ``jobs``, because every reconciler pass reads that table. Secrets are needed only when a job is placed.
+# Not in ``jobs``, because every reconciler pass reads that table. Secrets are needed only when a
+# job is placed.
 SECRETS = Table("secrets", METADATA, _job_id(primary_key=True), _text("sealed"))
 
 LABELS = Table(
@@ -230,7 +236,8 @@ EVENTS = Table(
     UniqueConstraint("job_id", "source", "source_seq"),
     Index(None, "job_id", "id"),
     Index(None, "reason", "job_id"),  # for warnings
-    Index(None, "member_of", "reason", "at"),  # this and the next are for the feed, which leaves members out
+    # This and the next are for the feed, which leaves members out.
+    Index(None, "member_of", "reason", "at"),
     Index(None, "member_of", "at"),
     sqlite_autoincrement=True,
 )
@@ -265,7 +272,8 @@ INCIDENTS = Table(
     _double("recovery_seconds", null=True),
     _instant("recovered_at", null=True),
     _number("number"),
-    Column("verification", Text, nullable=True, server_default="unverified"),  # servers of 0.2 write none of these three
+    # Servers of 0.2 write none of these three.
+    Column("verification", Text, nullable=True, server_default="unverified"),
     Column("verification_detail", Text, nullable=False, server_default="An earlier release of KeepStep recorded this incident"),
     Column("verification_steps", BigInteger, nullable=False, server_default=text("0")),
     Column("at_least", Boolean, nullable=False, server_default=false()),
@@ -322,7 +330,8 @@ NODES = Table(
     _json("pending_clear"),
     _json("last_check"),
     _number("checks_since_pass"),
-    _text("usage", null=True),  # the newest sample; it is not part of the record and does not change the version
+    # The newest sample; it is not part of the record and does not change the version.
+    _text("usage", null=True),
 )
 
 
@@ -396,7 +405,8 @@ DELIVERIES = Table(
     *(_text(name, null=True) for name in ("node", "job_id", "project", "episode")),
 )
 
-# Shares of deleted jobs in the counters of /metrics, which must not fall. These rows do not identify jobs.
+# Shares of deleted jobs in the counters of /metrics, which must not fall. These rows do not
+# identify jobs.
 PAST_JOBS = Table("past_jobs", METADATA, _row_id(), _double("queue_wait", null=True), _double("start", null=True))
 
 PAST_FAILURES = Table(
@@ -422,8 +432,10 @@ PERIODS = Table(
     _json("shares"),
     _double("steps"),
     *(_double(bucket.value) for bucket in TIMED_BUCKETS if bucket not in (Bucket.PREPARING, Bucket.VERIFICATION)),
-    Column("preparing", Double, nullable=False, server_default=text("0")),  # servers of 0.1 do not write it
-    Column("verification", Double, nullable=False, server_default=text("0")),  # servers of 0.2 do not write it
+    # Servers of 0.1 do not write it.
+    Column("preparing", Double, nullable=False, server_default=text("0")),
+    # Servers of 0.2 do not write it.
+    Column("verification", Double, nullable=False, server_default=text("0")),
     _project(),
     _member_of(),
     Index(None, "member_of"),
@@ -445,7 +457,8 @@ PAST_LABELS = Table(
     "past_labels", METADATA, Column("job_id", Text, primary_key=True), Column("key", Text, primary_key=True), _text("value")
 )
 
-# The key is inserted before its job, in the same transaction. Its primary key lets only one of several identical requests make a job.
+# The key is inserted before its job, in the same transaction. Its primary key lets only one of
+# several identical requests make a job.
 IDEMPOTENCY_KEYS = Table(
     "idempotency_keys",
     METADATA,
@@ -456,7 +469,8 @@ IDEMPOTENCY_KEYS = Table(
     Index(None, "job_id"),
 )
 
-# The fence is part of a key. PostgreSQL's key share locks therefore block a change of the fence but not a renewal.
+# The fence is part of a key. PostgreSQL's key share locks therefore block a change of the fence but
+# not a renewal.
 LEASES = Table(
     "leases",
     METADATA,

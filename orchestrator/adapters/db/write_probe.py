@@ -16,7 +16,8 @@ from orchestrator.errors import Unavailable
 
 _log = logging.getLogger(__name__)
 VALID_S = 1.0  # callers need no token, so they must not decide how often we write
-PROBE_BYTES = 16 * 1024  # needs new pages, as a job does; a small row would still fit into a full file
+# Needs new pages, as a job does; a small row would still fit into a full file.
+PROBE_BYTES = 16 * 1024
 
 
 class WriteProbe:

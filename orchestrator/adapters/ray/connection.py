@@ -52,7 +52,8 @@ from workers.system.background import background_loop
 _log = logging.getLogger(__name__)
 CHECK_INTERVAL_S = 1.0
 RETRY_DELAYS_S = (0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0)  # then 30 s each time
-STABLE_S = 120.0  # after a connection that lasted this long, retries start with the shortest delay again
+# After a connection that lasted this long, retries start with the shortest delay again.
+STABLE_S = 120.0
 
 
 class ClusterProvider(Protocol):
@@ -96,12 +97,17 @@ class RayCluster:
 
     def __init__(self, home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, warm: WarmPolicy = NO_WARMING) -> None:
         """``log`` receives the driver's output. ``wake`` is set when an observed group has news or the connection is back."""
-        self._home, self._namespace, self._log, self._wake, self._warm = home, namespace, log, wake, warm
+        self._home = home
+        self._namespace = namespace
+        self._log = log
+        self._wake = wake
+        self._warm = warm
         self._driver: DriverClient | None = None
         self._outage = ClusterOutage(time.time(), "not connected yet")
         self._opened_at = 0.0  # monotonic
         self._failures = 0
-        self._check_now, self._stopping = threading.Event(), threading.Event()
+        self._check_now = threading.Event()
+        self._stopping = threading.Event()
 
     # ports
 
@@ -236,7 +242,8 @@ class RayCluster:
         """Disconnect. The cluster and its jobs continue."""
         self._stopping.set()
         self._check_now.set()
-        driver, self._driver = self._driver, None
+        driver = self._driver
+        self._driver = None
         if driver is not None:
             driver.end()
 

@@ -44,6 +44,7 @@ class ExistingCluster:
         try:
             check_reachable(self._address)
         except Unavailable as error:
-            # A refused connection proves that Ray has ended. A timeout may only mean that the network is down.
+            # A refused connection proves that Ray has ended. A timeout may only mean that the
+            # network is down.
             return f"{self._address} refuses connections" if isinstance(error.__cause__, ConnectionRefusedError) else None
         return None

@@ -40,8 +40,12 @@ class MonitorClient:
     """Implements orchestrator.ports.MonitorBackend. ``devices``: the folder of recorded devices, named <node>.yaml."""
 
     def __init__(self, cluster: RayCluster, config: HealthConfig, storage: str, devices: Path) -> None:
-        self._cluster, self._config, self._storage, self._devices = cluster, config, storage, devices
-        self._files: dict[tuple[str, int, int], Recording | Condition] = {}  # by node, time and size of the file
+        self._cluster = cluster
+        self._config = config
+        self._storage = storage
+        self._devices = devices
+        # By node, time and size of the file.
+        self._files: dict[tuple[str, int, int], Recording | Condition] = {}
         self._pairs = ThreadPoolExecutor(PAIRS_AT_ONCE, "pair")
 
     def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:

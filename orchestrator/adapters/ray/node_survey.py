@@ -23,7 +23,9 @@ from workers.health.inspector import Inspector
 from workers.health.storage_proof import StorageUnusable, build_not_shared_error
 from workers.system.clock import SteadyClock
 
-CONNECT_S, START_S, CHECKS_S = 60.0, 60.0, 180.0
+CONNECT_S = 60.0
+START_S = 60.0
+CHECKS_S = 180.0
 AT_ONCE = 100
 SILENT_REMEDY = "check its load, that all its TCP ports are open to the cluster, and that it has the server's version of KeepStep"
 SILENT = Finding("answer", False, "it did not run the checks", SILENT_REMEDY)
@@ -31,7 +33,8 @@ SILENT = Finding("answer", False, "it did not run the checks", SILENT_REMEDY)
 
 def survey_nodes(address: str, variables: Mapping[str, str], storage: str) -> list[tuple[str, Finding]]:
     """Return each finding with the name of its node. ``variables``: see ``session.connect``. Raises Unavailable."""
-    order, limit_s = json.dumps([address, dict(variables), storage]), CONNECT_S + START_S + CHECKS_S
+    order = json.dumps([address, dict(variables), storage])
+    limit_s = CONNECT_S + START_S + CHECKS_S
     command = [sys.executable, "-P", "-m", __name__]
     try:
         done = subprocess.run(command, input=order, capture_output=True, text=True, timeout=limit_s, check=False)
@@ -49,7 +52,9 @@ class NodeSurvey:
         import ray
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-        self._nodes, self._storage, self._versions = nodes, storage, local_versions()
+        self._nodes = nodes
+        self._storage = storage
+        self._versions = local_versions()
         inspector: Any = ray.remote(num_cpus=0, max_concurrency=AT_ONCE)(Inspector)
         self._actors = {
             n.id: inspector.options(scheduling_strategy=NodeAffinitySchedulingStrategy(n.id, soft=False)).remote() for n in nodes
@@ -75,7 +80,8 @@ class NodeSurvey:
         except AdmissionError:
             return [SILENT]
         return [
-            *(finding for finding in local if node.cpus > 0 or finding.name == "versions"),  # the others are about training
+            # The others are about training.
+            *(finding for finding in local if node.cpus > 0 or finding.name == "versions"),
             run_check("clock", self._check_clock, node),
             run_check("storage", self._check_storage, node),
             run_check("ports", self._check_ports, node, head or neighbor, neighbor),
@@ -115,7 +121,8 @@ class NodeSurvey:
 
 def _survey(address: str, variables: Mapping[str, str], storage: str) -> list[tuple[str, Finding]]:
     connect(address, variables)
-    from orchestrator.adapters.ray.driver.nodes import RayNodes  # imports Ray, which needs the settings of ``connect``
+    # Imports Ray, which needs the settings of ``connect``.
+    from orchestrator.adapters.ray.driver.nodes import RayNodes
 
     nodes = [node for node in RayNodes(SteadyClock(), here=True).nodes() if node.state is NodeState.READY]
     return NodeSurvey([node for node in nodes if node.cpus > 0 or node.head], storage).run()
@@ -125,9 +132,11 @@ def main() -> None:
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # Ray prints to stdout
     try:
-        text, code = json.dumps([(name, asdict(finding)) for name, finding in _survey(*json.load(sys.stdin))]), 0
+        text = json.dumps([(name, asdict(finding)) for name, finding in _survey(*json.load(sys.stdin))])
+        code = 0
     except Exception as error:
-        text, code = str(error), 1
+        text = str(error)
+        code = 1
     print(text, file=answers, flush=True)
     os._exit(code)  # a thread may still wait for Ray
 

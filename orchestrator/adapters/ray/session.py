@@ -17,22 +17,27 @@ from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.errors import Unavailable
 from workers.system.background import BoundedExecutor
 
-START_S = 600  # for a Ray process to start; failures are reported at once, so only a busy machine needs this long
+# For a Ray process to start; failures are reported at once, so only a busy machine needs this long.
+START_S = 600
 CONNECT_S = 300.0  # as long as the cluster accepts connections
 KNOCKS_S = 5.0  # between checks that it does
 CALL_S = 5.0
 # deploy/containers/Dockerfile repeats these for the nodes that KubeRay starts.
 LONG_RUN_SETTINGS = {
-    "RAY_memory_monitor_refresh_ms": "0",  # at 95 %, it would kill agents and coordinators; the kernel waits longer, and picks a rank
+    # At 95 %, it would kill agents and coordinators; the kernel waits longer, and picks a rank.
+    "RAY_memory_monitor_refresh_ms": "0",
     "RAY_ROTATION_MAX_BYTES": str(8 << 20),
     "RAY_ROTATION_BACKUP_COUNT": "1",
-    "RAY_event_stats_print_interval_ms": "3600000",  # by default, each process logs its statistics every minute
+    # By default, each process logs its statistics every minute.
+    "RAY_event_stats_print_interval_ms": "3600000",
     "RAY_task_events_report_interval_ms": "0",  # or the head would remember 100,000 heartbeats
     "RAY_maximum_gcs_destroyed_actor_cached_count": "200",
     "RAY_maximum_gcs_dead_worker_cached_count": "200",
-    "RAY_max_direct_call_object_size": str(1 << 20),  # a group's history may pass the default of 100 KiB, and the object store is slow
+    # A group's history may pass the default of 100 KiB, and the object store is slow.
+    "RAY_max_direct_call_object_size": str(1 << 20),
 }
-# Timers and threads of Ray that serve nothing that we use. None of them detects a failure or delays an actor.
+# Timers and threads of Ray that serve nothing that we use. None of them detects a failure or delays
+# an actor.
 QUIET_SETTINGS = {
     # Statistics, which only the dashboard shows
     "RAY_event_stats": "0",
@@ -60,18 +65,23 @@ def ray_environment(token: str | None, loopback: bool = True) -> dict[str, str]:
     settings = {
         **LONG_RUN_SETTINGS,
         **QUIET_SETTINGS,
-        # A dead node refuses the health check, so it counts as lost after 1.5 s. A slow one has 30 s.
+        # A dead node refuses the health check, so it counts as lost after 1.5 s. A slow one has
+        # 30 s.
         "RAY_health_check_initial_delay_ms": "1000",
         "RAY_health_check_period_ms": "500",
         "RAY_health_check_timeout_ms": "10000",
         "RAY_health_check_failure_threshold": "3",
-        "RAY_raylet_liveness_self_check_interval_ms": "2000",  # this is how a raylet notices a new head, and makes way for a new node
-        # By default, Ray gives up after 5 to 60 s. It then restarts slow workers, which makes a busy machine busier.
+        # This is how a raylet notices a new head, and makes way for a new node.
+        "RAY_raylet_liveness_self_check_interval_ms": "2000",
+        # By default, Ray gives up after 5 to 60 s. It then restarts slow workers, which makes a
+        # busy machine busier.
         "RAY_gcs_server_port_wait_time_s": str(START_S),
         "RAY_worker_register_timeout_seconds": str(START_S),
         "RAY_gcs_rpc_server_connect_timeout_s": "60",
-        "RAY_worker_niceness": "0",  # by default, workers have low priority, and with them our agents and ranks
-        "RAY_preload_python_modules": "workers.coordinator.preload",  # prepares idle workers to be agents and coordinators
+        # By default, workers have low priority, and with them our agents and ranks.
+        "RAY_worker_niceness": "0",
+        # Prepares idle workers to be agents and coordinators.
+        "RAY_preload_python_modules": "workers.coordinator.preload",
     }
     if token is None:
         return settings
@@ -95,7 +105,8 @@ def connect(address: str, variables: Mapping[str, str], namespace: str = "keepst
     from ray._private import worker
     from ray.job_config import JobConfig
 
-    worker._worker_logs_enabled = False  # keeps the output of nodes and workers out of the driver's log
+    # Keeps the output of nodes and workers out of the driver's log.
+    worker._worker_logs_enabled = False
     # By default, Ray's workers import modules from this process's current folder first.
     no_folder = JobConfig(_client_job=True)
     join = partial(ray.init, address=address, namespace=namespace, job_config=no_folder, log_to_driver=False, logging_level="error")
@@ -114,7 +125,8 @@ def call_with_timeout(call: Callable[[], T], limit_s: float = CALL_S, hopeful: C
         if time.monotonic() >= deadline:
             raise Unavailable(f"ray: no answer within {limit_s:g} s")
         hopeful()
-    if (problem := answering.exception()) is not None:
+    problem = answering.exception()
+    if problem is not None:
         raise _translate_error(problem) from problem
     return answering.result()
 

@@ -14,20 +14,23 @@ from workers.system.private_files import STRANGERS, ensure_mode, is_accessible, 
 from workers.system.unix_users import CODE_FOLDERS, MOVE_CODE, MOVE_STORAGE
 
 FOLDERS = ("jobs", "bundles", "uploads", MARKS)
-# What the Unix users of projects need. Each job's folder is closed, and only those who know the hash of a bundle or upload can name it.
-# The sticky bit tells such a folder from one that is open by accident.
+# What the Unix users of projects need. Each job's folder is closed, and only those who know the
+# hash of a bundle or upload can name it. The sticky bit tells such a folder from one that is open
+# by accident.
 PASSAGES = {"jobs": 0o1005, "bundles": 0o1001, "uploads": 0o1001}
 
 
 def restrict_storage(url: str) -> None:
     """Close KeepStep's folders in storage to users that share no group with it. Raises SettingsError if all users can write there."""
-    if (home := local_path(url)) is None:
+    home = local_path(url)
+    if home is None:
         return
     for folder in (home / name for name in FOLDERS):
         if is_own_folder(folder) and not _is_passage(folder):
             with suppress(OSError):  # not every file system has permissions
                 ensure_mode(folder, restricted_mode(folder))
-    if (problem := _find_write_exposure(home)) is not None:
+    problem = _find_write_exposure(home)
+    if problem is not None:
         raise SettingsError(f"storage: {'; '.join(problem)}")
 
 
@@ -37,11 +40,13 @@ def _is_passage(folder: Path) -> bool:
 
 def open_passages(url: str) -> None:
     """Let the Unix users of projects reach what is meant for them. Raises OSError, with the remedy if a folder above is closed."""
-    if (home := local_path(url)) is None:
+    home = local_path(url)
+    if home is None:
         return
     for name in PASSAGES:  # even behind an obstacle, so that a job gets far enough to name it
         make_storage_folder(home / name)
-    if obstacle := _find_obstacle(home, "the storage", MOVE_STORAGE):
+    obstacle = _find_obstacle(home, "the storage", MOVE_STORAGE)
+    if obstacle:
         raise PermissionError(obstacle)
     for name, mode in PASSAGES.items():
         ensure_mode(home / name, restricted_mode(home / name) | mode)
@@ -66,7 +71,8 @@ def inspect_isolation(url: str) -> IsolationSupport:
 
 def share_by_name(url: str) -> None:
     """Let all who know its name read a bundle or an upload. Raises OSError."""
-    if (top := local_path(url)) is not None and top.exists():
+    top = local_path(url)
+    if top is not None and top.exists():
         for path in (top, *top.rglob("*")):
             ensure_mode(path, path.stat().st_mode | (0o005 if path.is_dir() else 0o004))
 

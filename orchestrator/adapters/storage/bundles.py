@@ -40,7 +40,8 @@ class BundleStore:
         self._require_home = require_home
         self._fs, self._root = fsspec.url_to_fs(root, use_listings_cache=False)
         self._folder = open_folder(root)
-        self._changing = threading.Lock()  # keeps ``remove_older`` from removing a bundle that is being renewed
+        # Keeps ``remove_older`` from removing a bundle that is being renewed.
+        self._changing = threading.Lock()
 
     def exists(self, sha: str) -> bool:
         return SHA256.fullmatch(sha) is not None and bool(self._fs.exists(f"{self._root}/{_file_name(sha)}"))
@@ -51,7 +52,8 @@ class BundleStore:
             target = f"{self._root}/{_file_name(sha)}"
             try:
                 with self._changing:
-                    self._write(target, lambda part: self._fs.cp_file(target, part))  # object stores have no other way to change the time
+                    # Object stores have no other way to change the time.
+                    self._write(target, lambda part: self._fs.cp_file(target, part))
             except FileNotFoundError:  # removed meanwhile
                 pass
             except OSError as error:
@@ -108,7 +110,8 @@ class BundleStore:
     def _was_written_before(self, name: str, moment: float) -> bool:
         try:
             return bool(self._fs.modified(f"{self._root}/{name}").timestamp() < moment)
-        except (FileNotFoundError, NotImplementedError):  # removed, or in storage without times, which keeps all bundles
+        except (FileNotFoundError, NotImplementedError):
+            # Removed, or in storage without times, which keeps all bundles.
             return False
 
     def _write(self, target: str, write: Callable[[str], object]) -> None:

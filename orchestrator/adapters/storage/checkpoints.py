@@ -33,7 +33,8 @@ class StoredCheckpoints:
         self._changes = BoundedExecutor(READERS)
         self._verifications = BoundedExecutor(READERS)  # separate, because each takes minutes
         self._trials = BoundedExecutor(READERS)  # separate, because every submit needs one
-        self._listings = BoundedExecutor(READERS)  # separate, because the control loop needs them when jobs end
+        # Separate, because the control loop needs them when jobs end.
+        self._listings = BoundedExecutor(READERS)
         self._cleanups = BoundedExecutor()
 
     def unusable(self, url: str) -> str | None:
@@ -57,14 +58,16 @@ class StoredCheckpoints:
                     raise StateError(f"the job's Unix user may not read it ({error}); give user {user.uid} access") from error
                 raise StateError(f"the server may not read it ({error}); give the server and the nodes access") from error
 
-        if (step := self._answer(look, self._trials, damage=ValueError)) is None:
+        step = self._answer(look, self._trials, damage=ValueError)
+        if step is None:
             raise FileNotFoundError(url)
         return step
 
     def verify(self, url: str) -> str | None:
         """Read every byte of a checkpoint. Return the problem as a sentence; None: the checkpoint is intact."""
         problem = self._answer(lambda: catalog.verify_checkpoint(url, scan=True), self._verifications)
-        if problem is not None and problem.why is not RestoreRejection.DAMAGED:  # its bytes could not be read, so they may be sound
+        # Its bytes could not be read, so they may be sound.
+        if problem is not None and problem.why is not RestoreRejection.DAMAGED:
             raise Unavailable(f"{url}: {problem}")
         return problem.text if problem is not None else None
 
@@ -73,7 +76,8 @@ class StoredCheckpoints:
         raise Unavailable if the folder is not mounted."""
 
         def look() -> dict[str, CheckpointRecord | None]:
-            deadline = time.monotonic() + LISTING_S  # otherwise, forged manifests could hold a reader for days
+            # Otherwise, forged manifests could hold a reader for days.
+            deadline = time.monotonic() + LISTING_S
             records = {found.url: found.record for found in catalog.list_checkpoints(url, scan=True, deadline=deadline) if found.manifest}
             if not records and not catalog.has_ever_committed(url):
                 require_mounted(url, is_claimed=expected)

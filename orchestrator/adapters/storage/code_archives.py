@@ -55,7 +55,8 @@ def stage_bundle(upload: IO[bytes], target: IO[bytes]) -> StagedBundle:
     upload.seek(0)
     if head.startswith(GZIP_MAGIC):
         _convert_tar(upload, target)
-    elif head.startswith(TAR_MAGIC, TAR_MAGIC_OFFSET):  # zipfile would find a zip among its files, and read only that
+    elif head.startswith(TAR_MAGIC, TAR_MAGIC_OFFSET):
+        # Zipfile would find a zip among its files, and read only that.
         raise BadBundleError("is a tar without compression; run `gzip` on it, and send the tar.gz")
     else:
         shutil.copyfileobj(upload, target)
@@ -96,13 +97,15 @@ def _convert_tar(upload: IO[bytes], target: IO[bytes]) -> None:
 def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
     total_bytes = 0
     directory_bytes = 0
-    # tarfile takes a damaged header for the end. Without reading ahead, it leaves the rest for our caller to notice.
+    # tarfile takes a damaged header for the end. Without reading ahead, it leaves the rest for our
+    # caller to notice.
     with (
         tarfile.open(fileobj=cast(IO[bytes], reader), mode="r|", bufsize=tarfile.BLOCKSIZE, encoding="utf-8") as tar,
         zipfile.ZipFile(target, "w") as bundle,
     ):
         for count, member in enumerate(iter(tar.next, None), start=1):
-            tar.members.clear()  # type: ignore[attr-defined]  # or it would keep all headers in memory
+            # Or it would keep all headers in memory.
+            tar.members.clear()  # type: ignore[attr-defined]
             if member.size < 0 or len(tar.pax_headers or ()) > MAX_GLOBAL_HEADERS:
                 raise tarfile.ReadError("a header is invalid")
             total_bytes += member.size

@@ -20,8 +20,10 @@ MAX_LINES = 1000
 MAX_BYTES = 128 * 1024**2
 MAX_S = 5.0  # for slow storage and for very many files
 MAX_CHARACTERS = 1000  # of one line
-ROUND_BYTES = 4 * 1024**2  # what all ranks together read in one turn, within the next limits per rank
-SMALLEST_BLOCK, LARGEST_BLOCK = 4096, 256 * 1024
+# What all ranks together read in one turn, within the next limits per rank.
+ROUND_BYTES = 4 * 1024**2
+SMALLEST_BLOCK = 4096
+LARGEST_BLOCK = 256 * 1024
 
 
 @dataclass(frozen=True)
@@ -46,7 +48,8 @@ def search_logs(
 ) -> LogSearchResult:
     """Return the newest lines of all attempts that contain ``text``, ignoring case. Raises OSError."""
     lines: list[MatchedLine] = []
-    read, deadline = 0, time.monotonic() + MAX_S
+    read = 0
+    deadline = time.monotonic() + MAX_S
     for item in _scan(logs, text.lower(), rank, generation):
         if read > MAX_BYTES or time.monotonic() > deadline or (isinstance(item, MatchedLine) and len(lines) == limit):
             return LogSearchResult(lines, complete=False)
@@ -64,12 +67,14 @@ def _scan(logs: LogStore, text: str, rank: int | None, generation: int | None) -
             continue
         ranks = logs.ranks(*pair, rank)
         yield 0
-        share = (ROUND_BYTES if text else LARGEST_BLOCK) // max(1, len(ranks))  # without a text, the first few bytes fill the answer
+        # Without a text, the first few bytes fill the answer.
+        share = (ROUND_BYTES if text else LARGEST_BLOCK) // max(1, len(ranks))
         block = min(max(SMALLEST_BLOCK, share), LARGEST_BLOCK)
         turns = deque((number, _matches(parts, text, block)) for number, parts in ranks.items())
         while turns:
             number, matches = turns.popleft()
-            if (item := next(matches, None)) is not None:
+            item = next(matches, None)
+            if item is not None:
                 turns.append((number, matches))
                 yield item if isinstance(item, int) else MatchedLine(*pair, number, *item)
 

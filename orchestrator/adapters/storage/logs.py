@@ -34,7 +34,9 @@ GENERATION = re.compile(r"g(\d{1,9})")
 PART = re.compile(r"rank-(\d{1,6})\.log(?:\.(\d{1,6}))?")
 TAIL_BLOCK = 64 * 1024
 LONGEST_LINE = 64 * 1024  # bytes; longer lines are split
-HEAD = 64  # first bytes of a part; they identify it together with its inode, because file systems reuse inodes
+# First bytes of a part; they identify it together with its inode, because file systems reuse
+# inodes.
+HEAD = 64
 T = TypeVar("T")
 
 
@@ -72,7 +74,8 @@ class LogFile:
         return if_moved
 
     def _open(self, listed: StoredFile) -> IO[bytes]:
-        if isinstance(self.folder, RemoteFolder) and listed.size <= 2 * SMALL_PART_BYTES:  # its agent may rewrite it at any time
+        # Its agent may rewrite it at any time.
+        if isinstance(self.folder, RemoteFolder) and listed.size <= 2 * SMALL_PART_BYTES:
             return io.BytesIO(_fetch_file(self.folder, listed))
         return self.folder.open(listed.name)
 
@@ -157,7 +160,9 @@ def read_log(parts: Sequence[LogFile], after: LogPosition | None, limit: int) ->
     """Return up to ``limit`` bytes after the position ``after``; None: from the beginning. Stops at a part that rotation has moved."""
     found = (0, 0) if after is None else _locate_position(parts, after)
     first, offset = found or (0, 0)
-    start, data, heads = log_size(parts[:first]) + offset, b"", {}
+    start = log_size(parts[:first]) + offset
+    data = b""
+    heads = {}
     for index, part in enumerate(parts[first:], first):
         # The head first: if the part moves after this, we read nothing from it.
         heads[index] = part.slice(0, HEAD) if offset < part.size else None
@@ -177,14 +182,16 @@ def _locate_position(parts: Sequence[LogFile], after: LogPosition) -> tuple[int,
                 return index, after.offset  # at the end, the usual case when a log is followed
             wanted = min(HEAD, after.offset)
             head = part.slice(0, wanted)
-            if len(head) < wanted or _position(part, after.offset, head) == after:  # shorter: rotated after it was listed
+            # Shorter: rotated after it was listed.
+            if len(head) < wanted or _position(part, after.offset, head) == after:
                 return index, after.offset
     return None
 
 
 def read_line_times(parts: Sequence[LogFile], ends: Sequence[int]) -> list[int]:
     """Return when lines were finished, in Unix nanoseconds; 0: unknown. ``ends``: where they end, ascending, counted over all parts."""
-    found, start = [], 0
+    found = []
+    start = 0
     for part in parts:
         found += part.times_at([end - 1 - start for end in ends if start < end <= start + part.size])
         start += part.size
@@ -196,9 +203,11 @@ def find_tail(parts: Sequence[LogFile], lines: int, limit: int) -> tuple[LogPosi
     not counting overwritten states of progress bars."""
     if lines == 0:
         return _position(parts[-1], parts[-1].size), 0
-    found, oldest = 0, None
+    found = 0
+    oldest = None
     for part, start, block in read_backward(parts, TAIL_BLOCK):
-        at = len(block) - (oldest is None and block.endswith(b"\n"))  # a newline at the very end does not start another line
+        # A newline at the very end does not start another line.
+        at = len(block) - (oldest is None and block.endswith(b"\n"))
         oldest = part, start
         while (at := block.rfind(b"\n", 0, at)) >= 0:
             found += 1
@@ -231,7 +240,8 @@ def split_lines(data: bytes, flush: bool) -> list[bytes]:
     line is returned only with ``flush``.
     """
     plain = b"\r" not in data and b"\b" not in data
-    if plain and len(lines := data.splitlines(keepends=True)) > 1 and max(map(len, lines)) < LONGEST_LINE:  # much faster for ordinary logs
+    # Much faster for ordinary logs.
+    if plain and len(lines := data.splitlines(keepends=True)) > 1 and max(map(len, lines)) < LONGEST_LINE:
         return lines if flush or lines[-1].endswith(b"\n") else lines[:-1]
     pieces: list[bytes] = []
     at = 0

@@ -31,7 +31,9 @@ class _ProofState:
 
     def collect(self) -> None:
         if self.call is not None and self.call.done():
-            self.proof, self.call, self.ended_at = self.call.result(), None, time.monotonic()
+            self.proof = self.call.result()
+            self.call = None
+            self.ended_at = time.monotonic()
             self.misses = 0 if self.proof.status is CheckStatus.PASSED else self.misses + 1
 
     def is_due(self, occasion: Hashable, delays_s: Sequence[float]) -> bool:
@@ -48,9 +50,13 @@ class NodeProofs:
     ``is_built_in``: the nodes at the head's address are the server's own processes. ``wake`` is called after a node's first proof."""
 
     def __init__(self, url: str, ask: Callable[[str, str, str], str | None], is_built_in: bool, wake: Callable[[], None]) -> None:
-        self._url, self._ask, self._is_built_in, self._wake = url, ask, is_built_in, wake
+        self._url = url
+        self._ask = ask
+        self._is_built_in = is_built_in
+        self._wake = wake
         self._nodes: dict[str, _ProofState] = {}
-        self._nodes_have_access = is_built_in or local_path(url) is not None  # else jobs may bring the only login for the bucket
+        # Else jobs may bring the only login for the bucket.
+        self._nodes_have_access = is_built_in or local_path(url) is not None
 
     def proofs(self, nodes: Sequence[Node], occasions: Mapping[str, Hashable]) -> dict[str, StorageProof]:
         remote = self._find_remote(nodes)
@@ -106,7 +112,8 @@ def challenge_node(url: str, ask: Callable[[str], str | None]) -> str | None:
     if why is not None:
         if why.startswith("DISK_FULL"):  # the node has seen our file
             raise StorageUnusable("it is full")
-        require_writable(f"{url.rstrip('/')}/{MARKS}")  # fails on a bare mount point, and if an outage began meanwhile
+        # Fails on a bare mount point, and if an outage began meanwhile.
+        require_writable(f"{url.rstrip('/')}/{MARKS}")
     return why
 
 

@@ -26,7 +26,8 @@ BY_CONTENT = ("bundles", "uploads")  # equal names mean equal contents
 
 def copy_storage(source: Path, url: str, installation: str) -> None:
     """Copy everything except the marker. Raises OSError, and the errors of storage drivers."""
-    if (target := local_path(url)) is None:
+    target = local_path(url)
+    if target is None:
         _copy_to_bucket(source, url)
     else:
         _copy_to_folder(source, target, target / f".incoming-{installation}")
@@ -38,7 +39,8 @@ def _copy_to_folder(source: Path, target: Path, staging: Path) -> None:
     staging.mkdir(mode=0o700)
     tops = [top for top in (JOBS, *BY_CONTENT) if (source / top).is_dir()]
     for top in tops:
-        _run("cp", "-a", f"{source / top}/.", str(staging / top))  # unlike shutil, it keeps owners, hard links and holes
+        # Unlike shutil, it keeps owners, hard links and holes.
+        _run("cp", "-a", f"{source / top}/.", str(staging / top))
     for job_id in LocalFolder(source / JOBS).folders():
         ScriptFiles(source / JOBS / job_id).mark_code_in(ScriptFiles(staging / JOBS / job_id))
     _redirect_links(staging, source, target)
@@ -66,7 +68,8 @@ def _redirect_links(staging: Path, source: Path, target: Path) -> None:
 
 def _replace_link(link: Path, destination: Path) -> None:
     """Keep owner and times, because scripts choose their newest checkpoint by time."""
-    own, above = link.lstat(), link.parent.stat()
+    own = link.lstat()
+    above = link.parent.stat()
     link.unlink()
     link.symlink_to(destination)
     os.lchown(link, own.st_uid, own.st_gid)
@@ -98,7 +101,8 @@ def _copy_to_bucket(source: Path, url: str) -> None:
         target.remove_all()
         for top in set(os.listdir(files.home)).difference(TOPS):
             _upload_tree(files.root, top, target)
-        FileMirror(files.home, job_url, _log.warning).export(files.read_start_ns())  # a bucket has its own format for these
+        # A bucket has its own format for these.
+        FileMirror(files.home, job_url, _log.warning).export(files.read_start_ns())
 
 
 def _upload_tree(root: LocalFolder, top: str, target: LocalFolder | RemoteFolder) -> None:

@@ -62,7 +62,8 @@ class UploadStore:
         missing = [part for part in dict.fromkeys(manifest.parts) if part not in stored]
         if not missing:
             _write(folder, MANIFEST, data)
-            for leftover in stored.difference(manifest.parts):  # of a server that was killed while it wrote
+            # Of a server that was killed while it wrote.
+            for leftover in stored.difference(manifest.parts):
                 folder.child(PARTS).remove(leftover)
         upload = UploadRecord(upload_id, not missing, len(manifest.files), manifest.size, time.time())
         _write(folder, SUMMARY, json.dumps(asdict(upload)).encode())
@@ -73,7 +74,8 @@ class UploadStore:
 
     def put_part(self, upload_id: str, name: str, data: bytes, sender: str | None = None) -> None:
         """Verify and store a part. Raises NotFound, Refused."""
-        if (found := part_checksum(data)) != name:
+        found = part_checksum(data)
+        if found != name:
             raise RefusedError("bad_upload", f"the data that arrived has the checksum {found}; send it again", "checksum")
         if not self.get(upload_id).complete:
             _write(self._folder(upload_id).child(PARTS), name, data)
@@ -87,7 +89,8 @@ class UploadStore:
 
     def get(self, upload_id: str) -> UploadRecord:
         """Raises NotFound ``upload_not_found``."""
-        if (found := self._find(upload_id)) is None:
+        found = self._find(upload_id)
+        if found is None:
             raise NotFoundError("upload_not_found", f"upload {upload_id} does not exist; `keepstep upload --list` shows all uploads")
         return found
 

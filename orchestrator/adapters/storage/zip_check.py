@@ -30,7 +30,8 @@ METHODS = {zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED}
 END_OF_DIRECTORY = b"PK\x05\x06"
 ZIP64_LOCATOR = b"PK\x06\x07"
 DIRECTORY_HEADER = 46  # bytes of an entry in the directory, without name, extra field and comment
-MAX_DIRECTORY = 6 * 1024**2  # bytes; each request that reads the bundle holds its directory in memory
+# bytes; each request that reads the bundle holds its directory in memory.
+MAX_DIRECTORY = 6 * 1024**2
 LOCAL_HEADER = 30  # bytes, without name and extra field
 
 
@@ -56,7 +57,8 @@ def check_zip(path: Path) -> list[str]:
 def _count_entries(file: BinaryIO) -> None:
     """Refuse huge directories before the zip module creates an object per entry. Counts the entries, because the stored count may lie."""
     size = file.seek(0, 2)
-    start = max(0, size - 65_558 - 20)  # the end record with its longest comment, and the zip64 locator before it
+    # The end record with its longest comment, and the zip64 locator before it.
+    start = max(0, size - 65_558 - 20)
     file.seek(start)
     tail = file.read()
     at = tail.rfind(END_OF_DIRECTORY)
@@ -73,7 +75,8 @@ def _count_entries(file: BinaryIO) -> None:
         count += 1
         if count > MAX_ENTRIES:
             raise BadBundleError(_too_many())
-        line += DIRECTORY_HEADER + sum(struct.unpack_from("<3H", directory, line + 28))  # name, extra field, comment
+        # Name, extra field, comment.
+        line += DIRECTORY_HEADER + sum(struct.unpack_from("<3H", directory, line + 28))
 
 
 def check_directory_size(size: int) -> None:
@@ -106,14 +109,16 @@ def _check_names(entries: list[zipfile.ZipInfo]) -> None:
         if plain in files or plain in folders:
             raise BadBundleError(f"{name!r} occurs twice; names must be unique")
         other = spelled.setdefault(_hash_spelling(plain), plain)
-        if other != plain and not (entry.is_dir() and other not in files):  # two folders merge without loss
+        # Two folders merge without loss.
+        if other != plain and not (entry.is_dir() and other not in files):
             raise BadBundleError(f"{plain!r} and {other!r} are the same name on some file systems; rename one")
         if entry.is_dir():
             folders.add(plain)
         else:
             files.add(plain)
     for plain in chain(files, folders):
-        if (upper := find_file_above(plain, files)) is not None:
+        upper = find_file_above(plain, files)
+        if upper is not None:
             raise BadBundleError(f"{plain!r} is inside {upper!r}, which is a file in the same archive; rename one")
     if any(plain == "keepstep.py" or plain.split("/")[0] == "keepstep" for plain in files):
         raise BadBundleError("a top-level `keepstep` module hides the package that training scripts import; rename it")

@@ -51,7 +51,8 @@ def permitted_projects(role: UserRole, projects: frozenset[str], permission: Per
     """Return the projects in which a user has a permission; None: in all. Whoever reads all projects may also monitor them."""
     if permission is Permission.MONITOR:
         return None if permitted_projects(role, projects, Permission.VIEW) is None else frozenset()
-    if (found := TABLE[role].get(permission)) is None:
+    found = TABLE[role].get(permission)
+    if found is None:
         return frozenset()
     return None if found is PermissionScope.ALL or ALL_PROJECTS in projects else projects
 
@@ -74,7 +75,8 @@ class TokenRecord:
     created_at: float
     expires_at: float
     last_used_at: float | None = None
-    created_with: str | None = None  # id of the token with which it ends; None: the server's own, or single sign-on
+    # Id of the token with which it ends; None: the server's own, or single sign-on.
+    created_with: str | None = None
 
 
 @dataclass(frozen=True)

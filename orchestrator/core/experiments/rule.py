@@ -60,7 +60,8 @@ def decide_experiment(
 
 
 def _status(job: Job, experiment: ExperimentView, moves: ExperimentDecision, hold: JobHold | None) -> tuple[JobState, str, str]:
-    ending, counts = moves.state.ending, summarize_members(job, moves.state)
+    ending = moves.state.ending
+    counts = summarize_members(job, moves.state)
     if ending is not None and not moves.cancels:
         return ending.state, ending.reason, ending.message or f"cancelled; {counts}"
     if ending is not None and ending.state is _S.CANCELLED:
@@ -69,9 +70,11 @@ def _status(job: Job, experiment: ExperimentView, moves: ExperimentDecision, hol
         return _S.RUNNING, Reason.TRAINING, f"ending its other members; {counts}"
     runs = any(state in experiment.counts for state in WORDS["running"])
     if job.desired is DesiredJobState.SUSPEND or hold is not None:
-        reason, text = Reason.SUSPENDED, f"suspended; {counts}"
+        reason = Reason.SUSPENDED
+        text = f"suspended; {counts}"
         if job.desired is DesiredJobState.RUN and hold is not None:
-            reason, text = hold.reason, f"suspended, because {hold.why}; {counts}; {hold.remedy}"
+            reason = hold.reason
+            text = f"suspended, because {hold.why}; {counts}; {hold.remedy}"
         if runs or _S.PENDING in experiment.counts:
             return job.state, Reason.SUSPEND_REQUESTED, f"its members are saving their state; {counts}"
         return _S.SUSPENDED, reason, text

@@ -27,13 +27,17 @@ HOPELESS = 20  # members that failed before any other got a result
 def list_rung_steps(job: Job) -> list[int | None]:
     """Return the step of each rung, and None for the end of the script."""
     assert job.spec.sweep is not None
-    if (halving := job.spec.sweep.halving) is None:
+    halving = job.spec.sweep.halving
+    if halving is None:
         return [None]
-    first, members, steps = job.origin.step if job.origin else 0, job.spec.sweep.size, halving.min_steps
+    first = job.origin.step if job.origin else 0
+    members = job.spec.sweep.size
+    steps = halving.min_steps
     found: list[int | None] = []
     while members > 1 and first + steps < (job.spec.success.steps or 0):
         found.append(first + steps)
-        members, steps = math.ceil(members / halving.factor), steps * halving.factor
+        members = math.ceil(members / halving.factor)
+        steps = steps * halving.factor
     return [*found, None]
 
 
@@ -54,7 +58,8 @@ def advance_sweep(job: Job, experiment: ExperimentView, moves: ExperimentDecisio
     for seen in experiment.active:
         _settle(sweep, seen, experiment.scores.get(seen.member.number), moves, now)
     left = moves.state.total - moves.state.started
-    failed, others = experiment.counts.get(JobState.FAILED, 0), experiment.counts.keys() & {JobState.SUCCEEDED, JobState.SUSPENDED}
+    failed = experiment.counts.get(JobState.FAILED, 0)
+    others = experiment.counts.keys() & {JobState.SUCCEEDED, JobState.SUSPENDED}
     if left and failed >= HOPELESS and not others:
         text = f"its first {failed} members failed, so it starts no more. {_see_failed(job)}"
         if not experiment.active:  # else one of those may still get a result
@@ -85,7 +90,8 @@ def _settle(sweep: Sweep, seen: MemberObservation, score: MemberScore | None, mo
 
 def _start(job: Job, due: Sequence[MemberObservation], places: int, moves: ExperimentDecision) -> None:
     """Fill the free places, with members that wait at a rung first."""
-    stop_at, places = list_rung_steps(job)[moves.state.rung], max(0, places)
+    stop_at = list_rung_steps(job)[moves.state.rung]
+    places = max(0, places)
     for member, old in due[:places]:
         active = replace(member, status=MemberStatus.ACTIVE)
         if old is None or (old.member_of != job.id and old.state is not JobState.SUCCEEDED):
@@ -100,7 +106,8 @@ def _start(job: Job, due: Sequence[MemberObservation], places: int, moves: Exper
 
 def _judge(job: Job, sweep: Sweep, everyone: Sequence[ExperimentMember], moves: ExperimentDecision, now: float) -> None:
     """All members of a rung have their result. Promote the best, or end the sweep."""
-    state, steps = moves.state, list_rung_steps(job)
+    state = moves.state
+    steps = list_rung_steps(job)
     rivals = sorted((member for member in everyone if member.rung == state.rung), key=ranking_key(sweep))
     scored = [member for member in rivals if member.score is not None]
     if not (scored and sweep.halving and steps[state.rung] is not None):
@@ -133,7 +140,8 @@ def _decide_outcome(
         return ExperimentOutcome(
             JobState.FAILED, Reason.MEMBERS_FAILED, f"{sweep.metric.name} is NaN or infinite in {whom}; try other values"
         )
-    when = f" by step {step:,}" if (step := list_rung_steps(job)[settled[0].rung]) else ""
+    step = list_rung_steps(job)[settled[0].rung]
+    when = f" by step {step:,}" if step else ""
     remedy = f"Pass it to `run.step`, or correct sweep.metric.name. `keepstep metrics {settled[0].job_id}` shows what one has"
     return ExperimentOutcome(JobState.FAILED, Reason.MEMBERS_FAILED, f"no member reported the metric {sweep.metric.name!r}{when}. {remedy}")
 

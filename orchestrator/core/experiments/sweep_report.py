@@ -25,7 +25,8 @@ def sweep_findings(
     job: Job, ranked: Sequence[MemberObservation], curves: Mapping[str, TrialCurve], costs: Mapping[str, LedgerTotals], currency: str | None
 ) -> Findings:
     """``ranked``: the best members, in order. ``curves``: of the metric, by member's name. ``costs``: by id, also of the sweep."""
-    sweep, state = job.spec.sweep, job.set_state
+    sweep = job.spec.sweep
+    state = job.set_state
     assert sweep is not None
     assert state is not None
     members = [_member(job, seen, costs) for seen in ranked]

@@ -25,7 +25,9 @@ from workers.contract.messages import Incident, RankReport
 from workers.contract.timesheet import Bucket
 
 RESTARTS = 3  # for the kill of a study, and for real failures
-PRIOR_NODE_HOURS = 24_000 / 6.5  # per failure: Kokolis et al., "Revisiting Reliability in Large-Scale ML Research Clusters", HPCA 2025
+# Per failure: Kokolis et al., "Revisiting Reliability in Large-Scale ML Research Clusters", HPCA
+# 2025.
+PRIOR_NODE_HOURS = 24_000 / 6.5
 FEWEST_TIMED = 5  # steps
 
 
@@ -101,7 +103,8 @@ class TrialResult:
     @property
     def hourly(self) -> float | None:
         """The price of its nodes; None unless all have one."""
-        cost, held_s = self.totals.cost(), self.totals.held_s
+        cost = self.totals.cost()
+        held_s = self.totals.held_s
         return cost / held_s * HOUR if cost is not None and held_s and not self.totals.missing_prices else None
 
     @property
@@ -154,7 +157,8 @@ class TrialNeededError(Exception):
     """A study cannot go on until this trial has run."""
 
     def __init__(self, name: str, spec: JobSpec) -> None:
-        self.name, self.spec = name, spec
+        self.name = name
+        self.spec = spec
 
 
 @dataclass(frozen=True)
@@ -203,15 +207,19 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
 
 def measure_timing(trial: TrialResult) -> TrialTiming:
     """Return the speed of a trial, also if its time ran out or it was stopped at the target. Raises Unusable."""
-    job, times = trial.job, [rank.times for rank in trial.ranks if rank.times and rank.times.steps >= FEWEST_TIMED]
+    job = trial.job
+    times = [rank.times for rank in trial.ranks if rank.times and rank.times.steps >= FEWEST_TIMED]
     was_stopped = job.reason == Reason.RUN_TIMEOUT or job.is_at_target
     if trial.failure and not (was_stopped and times):
         raise UnusableTrialError(trial.failure)
-    times = [one for one in times if one.communication is not None] or times  # in TensorFlow, only rank 0 measures it
-    if not (steps := [step for step in map(mean_step, times) if step]):
+    # In TensorFlow, only rank 0 measures it.
+    times = [one for one in times if one.communication is not None] or times
+    steps = [step for step in map(mean_step, times) if step]
+    if not steps:
         raise UnusableTrialError(f"{job.name} ended at step {job.best_step}, too early to measure its speed. Let the script train longer.")
     parts = MeanStep(*(median(getattr(step, name) for step in steps) for name in ("seconds", "data_wait", "communication", "checkpoint")))
-    seconds, attempts = trial.totals.seconds, max(1, job.attempt)
+    seconds = trial.totals.seconds
+    attempts = max(1, job.attempt)
     return TrialTiming(
         step_s=median((one.seconds - one.compile) / one.steps for one in times),
         start_s=(seconds.get(Bucket.STARTUP, 0.0) + seconds.get(Bucket.FIRST_STEP, 0.0)) / attempts,
@@ -243,7 +251,8 @@ class MedianRange(NamedTuple):
         """Return "12 s (11 to 14)". The ends name their units only if one differs."""
         value, low, high = (str(text(each)) for each in self)
         if len({each.partition(" ")[2] for each in (value, low, high)}) == 1 and value.count(" ") <= 1:
-            low, high = low.partition(" ")[0], high.partition(" ")[0]
+            low = low.partition(" ")[0]
+            high = high.partition(" ")[0]
         return value if low == high else f"{value} ({low} to {high})"
 
 

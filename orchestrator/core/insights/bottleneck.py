@@ -26,7 +26,8 @@ class BottleneckKind(StrEnum):
     UNKNOWN = "unknown"
 
 
-# The share of a step from which a loss is worth acting on. Of those that reach it, the largest is the verdict.
+# The share of a step from which a loss is worth acting on. Of those that reach it, the largest is
+# the verdict.
 THRESHOLDS = {
     BottleneckKind.DATA: 0.10,
     BottleneckKind.COMMUNICATION: 0.10,
@@ -80,7 +81,8 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> BottleneckVerdict
     steps = [step for step in map(mean_step, times) if step]
     if not steps or len(steps) < len(ranks):
         return _too_few_steps(ranks)
-    seconds = min(step.seconds for step in steps)  # longer ones include the wait for another rank's evaluation
+    # Longer ones include the wait for another rank's evaluation.
+    seconds = min(step.seconds for step in steps)
     sees_waits = all(one.communication is not None for one in times)
     # Slow data on a few ranks shows as a slow rank, but only if we see the others wait.
     data_wait = (median_low if sees_waits else max)([step.data_wait for step in steps])
@@ -88,7 +90,8 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> BottleneckVerdict
     if sees_waits and len(ranks) > 1:
         # The rank that arrives last waits only for the network.
         losses += [_communication(min(step.communication for step in steps) / seconds), _slow_rank(ranks, steps, seconds)]
-    if found := [loss for loss in losses if (loss.share or 0.0) >= THRESHOLDS[loss.kind]]:
+    found = [loss for loss in losses if (loss.share or 0.0) >= THRESHOLDS[loss.kind]]
+    if found:
         return max(found, key=lambda loss: loss.share or 0.0)
     if any(one.data_wait is None for one in times):
         return _missing_signal_verdict("data", select_advice(spec).measure_data)
@@ -137,7 +140,8 @@ def _slow_rank(ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: 
     usual = median_low(step.own_work for step in others)
     # A barrier in the script looks like work. So the others must also be seen to wait.
     late = min(slow.own_work - usual, median(step.communication for step in others) - slow.communication)
-    share, node = min(1.0, late / seconds), rank.place.label
+    share = min(1.0, late / seconds)
+    node = rank.place.label
     message = (
         f"Rank {rank.rank} on node {node} needs {format_duration(slow.own_work)} per step, and a typical rank {format_duration(usual)}. "
     )

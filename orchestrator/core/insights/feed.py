@@ -46,13 +46,15 @@ _FAILED = (
     Reason.MEMBERS_FAILED,
     Reason.INCONCLUSIVE,
 )
-# By reason. A row here puts an event into the feed and its filter, and a warning also into the summary.
+# By reason. A row here puts an event into the feed and its filter, and a warning also into the
+# summary.
 NOTABLE: dict[str, NotableReason] = {
     Reason.COMPLETED: NotableReason(FeedTopic.ENDS, FeedTone.GOOD, "Succeeded"),
     Reason.CANCELLED: NotableReason(FeedTopic.ENDS, FeedTone.NEUTRAL, "Cancelled"),
     Reason.PARENT_ENDED: NotableReason(FeedTopic.ENDS, FeedTone.NEUTRAL, "Cancelled"),
     **dict.fromkeys(_FAILED, NotableReason(FeedTopic.ENDS, FeedTone.BAD, "Failed")),
-    Reason.NON_FINITE: NotableReason(FeedTopic.ENDS, FeedTone.BAD, "NaN or infinite"),  # also reported by a job that goes on
+    # Also reported by a job that goes on.
+    Reason.NON_FINITE: NotableReason(FeedTopic.ENDS, FeedTone.BAD, "NaN or infinite"),
     EventReason.FAILURE: NotableReason(FeedTopic.FAILURES, FeedTone.WARNING, "Interrupted"),
     EventReason.RECOVERED: NotableReason(FeedTopic.FAILURES, FeedTone.GOOD, "Recovered"),
     Reason.GROUP_LOST: NotableReason(FeedTopic.FAILURES, FeedTone.WARNING, "Attempt lost"),
@@ -131,7 +133,8 @@ def rank_overview(newest: Sequence[FeedItem]) -> list[FeedItem]:
     def is_over(item: FeedItem) -> bool:
         trains_again = NOTABLE[item.reason].topic is FeedTopic.FAILURES and item.state in (JobState.RUNNING, JobState.SUCCEEDED)
         has_ended = times.get((item.job_id, ENDED_BY.get(item.reason, "")), 0.0) > item.at
-        return item.is_over or has_ended or (trains_again and item.reason != Reason.UNREACHABLE)  # an unreachable job keeps its state
+        # An unreachable job keeps its state.
+        return item.is_over or has_ended or (trains_again and item.reason != Reason.UNREACHABLE)
 
     def order(item: FeedItem) -> tuple[float, ...]:
         is_final = item.state is not None and item.state.final

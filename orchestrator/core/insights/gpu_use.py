@@ -71,7 +71,8 @@ def _select_gpus(seen: Sequence[GpuUsage], node: Node, count: int, names: Sequen
     if count == node.gpus == len(seen):
         return seen
     uuids = tuple(name for name in names if name.startswith("GPU-"))
-    numbers = names if len(seen) >= node.gpus else ()  # the driver may renumber the others when a GPU disappears
+    # The driver may renumber the others when a GPU disappears.
+    numbers = names if len(seen) >= node.gpus else ()
     return [gpu for gpu in seen if str(gpu.index) in numbers or (gpu.uuid or "").startswith(uuids)][:count]
 
 

@@ -24,7 +24,8 @@ CURED_BY: dict[str, tuple[FailureCause, ...]] = {  # the rollbacks that answer a
 
 def deduplicate_warnings(warnings: Iterable[JobEvent]) -> list[JobEvent]:
     """Return the first warnings of each reason, in their order. A text that several nodes or attempts reported appears once."""
-    texts, found = defaultdict[str, set[str]](set), []
+    texts = defaultdict[str, set[str]](set)
+    found = []
     for warning in warnings:
         known = texts[warning.reason]
         if warning.message not in known and len(known) < MAX_PER_REASON:
@@ -43,7 +44,8 @@ def select_job_warnings(job: Job, warnings: Sequence[JobEvent]) -> list[JobEvent
 def is_cured(reason: str, job: Job, warnings: Sequence[JobEvent]) -> bool:
     """Return whether each warning of this reason had its own rollback, and the job has come past all of them."""
     rollbacks = [each for each in job.protection.rollbacks if each.cause in CURED_BY[reason]]
-    if rollbacks and not rollbacks[-1].is_done:  # also that of a fault which has returned and ended the job
+    # Also that of a fault which has returned and ended the job.
+    if rollbacks and not rollbacks[-1].is_done:
         return False
     passed = (each for each in rollbacks if each.is_done and _has_passed(job, each))
     alarms = Counter((each.attempt, each.generation) for each in warnings if each.reason == reason)
@@ -71,7 +73,8 @@ def select_incident_warnings(incident: Incident, warnings: Iterable[JobEvent]) -
 
 
 def _concerns(warning: JobEvent, incident: Incident) -> bool:
-    if warning.reason == EventReason.RESUME_DIFFERS:  # one resume may close the incidents of several generations
+    # One resume may close the incidents of several generations.
+    if warning.reason == EventReason.RESUME_DIFFERS:
         return incident.verification is Verification.DIFFERS and warning.message.startswith(incident.verification_detail)
     affects = WARNINGS[warning.reason]
     return affects is WarningScope.EVERY_RESUME or (affects is WarningScope.ONE_RESUME and warning.generation == incident.generation)

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 
 from orchestrator.core.model.states import JobState
 
-# Upper bounds of the buckets, in seconds. A restart in place takes a fraction of a second, a wait in a queue may take days.
+# Upper bounds of the buckets, in seconds. A restart in place takes a fraction of a second, a wait
+# in a queue may take days.
 RECOVERY_S = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
 WAIT_S = (1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3600.0, 14400.0, 86400.0, 604800.0)
 
@@ -38,4 +39,5 @@ class JobMetrics:
     failures: dict[tuple[str, str], int] = field(default_factory=dict)
     checkpoints: int = 0
     waiting_since: float | None = None  # Unix seconds, of the job that has waited longest
-    checkpointed_at: dict[str, float] = field(default_factory=dict)  # by training job: its newest checkpoint, or its attempt's start
+    # By training job: its newest checkpoint, or its attempt's start.
+    checkpointed_at: dict[str, float] = field(default_factory=dict)

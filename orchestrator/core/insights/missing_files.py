@@ -14,10 +14,12 @@ from workers.policy.model.causes import FailureCause
 
 # Errors of Python, C libraries and shells about a missing file. The path is on the same line.
 _MISSING = re.compile(r"^.*(?:No such file or directory|FileNotFoundError|No module named).*$", re.MULTILINE)
-_NAMED = re.compile(r"(?:No such file or directory: |No module named )(?:'([^'\n]+)'|\"([^\"\n]+)\")")  # Python's own wording
+# Python's own wording.
+_NAMED = re.compile(r"(?:No such file or directory: |No module named )(?:'([^'\n]+)'|\"([^\"\n]+)\")")
 _PATH = re.compile(r"'([^'\n]+)'|\"([^\"\n]+)\"|([^\s'\"(),;]+)")
 _MODULE = re.compile(r"No module named '?(\w+)(?![\w.])")
-MAX_PATHS = 100  # of one incident, from its last line back; the reconciler checks them in every pass
+# Of one incident, from its last line back; the reconciler checks them in every pass.
+MAX_PATHS = 100
 REMEDY = "to upload it, remove that rule, or add a .keepstepignore, which replaces .gitignore; keep large data in shared storage"
 
 
@@ -38,7 +40,8 @@ def _explain_incident(incident: Incident, job: Job) -> str | None:
     paths = (path for line in lines for path in _paths(line, job.id))
     for path, rule in _match_rules(islice(paths, MAX_PATHS), job.spec.left_out):
         return f"{path} was not uploaded: {rule}; {REMEDY}"
-    if incident.cause == FailureCause.CANNOT_PREPARE:  # a package's build lacks the module, not the script
+    # A package's build lacks the module, not the script.
+    if incident.cause == FailureCause.CANNOT_PREPARE:
         return None
     if incident.kind is FailureClass.USER and (module := _MODULE.search(incident.evidence)):
         more = "" if job.spec.runtime else ", with `inherit: true` to keep the node's packages"

@@ -5,7 +5,9 @@ from __future__ import annotations
 from keepstep.common.formatting.units import format_duration
 from workers.contract.messages import FollowUp, Incident
 
-NOTABLE_S, NOTABLE_SHARE = 3.0, 0.25  # a phase must reach both
+# A phase must reach both.
+NOTABLE_S = 3.0
+NOTABLE_SHARE = 0.25
 LOAD_LESS = "To shorten that, import only what training needs, and keep downloads and prepared data in files that the next start reuses"
 
 

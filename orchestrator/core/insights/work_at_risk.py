@@ -33,7 +33,8 @@ def estimate_work_at_risk(job: Job) -> tuple[WorkAtRisk, WorkAtRisk] | None:
 
     def loss(steps: int | None, source: Source) -> WorkAtRisk:
         if steps is None or (job.stored_step and steps > unsaved):
-            steps, source = unsaved, Source.STORAGE if job.stored_step else Source.NONE
+            steps = unsaved
+            source = Source.STORAGE if job.stored_step else Source.NONE
         return WorkAtRisk(steps, steps / speed if speed else None, source)
 
     lacks_copy = job.copy_site is not None and not job.has_copy
@@ -49,7 +50,8 @@ def find_copy_holder(job: Job) -> str | None:
 
 def describe_copy(job: Job) -> str | None:
     """Return where a job that trains on one node has its copy, or why it has none and what to do. Without the last period."""
-    report, site = job.protection.report, job.copy_site
+    report = job.protection.report
+    site = job.copy_site
     if job.spec.trial or estimate_work_at_risk(job) is None or (report is not None and report.level is not ProtectionLevel.SNAPSHOTS):
         return None
     if site is None:
@@ -77,7 +79,8 @@ def explain_missing_copy(job: Job, site: CopySite) -> str:
 
 def describe_cost(job: Job) -> str | None:
     """Return what a failure costs at the job's level of protection, without the last period."""
-    if (report := job.protection.report) is None:
+    report = job.protection.report
+    if report is None:
         return None
     places = "the working directory or KEEPSTEP_CHECKPOINT_DIR"
     if job.spec.runtime is None or job.spec.runtime.image is None:
@@ -99,5 +102,6 @@ def _whole_loss(job: Job) -> WorkAtRisk | None:
     is_of_earlier_stage = job.protection.has_stepped_down and job.best_step is not None
     if not is_training(job) or not job.step or is_of_earlier_stage:
         return None
-    steps, speed = max(0, job.step - job.protection.starts.first_step), job.pace.steps_per_second
+    steps = max(0, job.step - job.protection.starts.first_step)
+    speed = job.pace.steps_per_second
     return WorkAtRisk(steps, steps / speed if speed else None, Source.NONE)

@@ -38,11 +38,15 @@ from workers.contract.messages import NodeReport, Outcome
 from workers.contract.timesheet import TIMED_BUCKETS, Bucket, Timesheet
 
 EVERY_S = 30.0  # between two bookings of a job that has no other news
-POST_S = 5.0  # while a job just trains, its periods may lag this far behind its meter, which saves a statement per pass
+# While a job just trains, its periods may lag this far behind its meter, which saves a statement
+# per pass.
+POST_S = 5.0
 UNWATCHED_START_S = 15.0  # the most that counts for starting a coordinator while no server watches
 GUESS_S = 6 * HOUR  # older guesses of a coordinator become final, so that few periods stay open
 DRIFT_S = 300.0  # how far an honest timesheet from storage may disagree with the server
-SHORTFALL_S, SHORTFALL_SHARE = 60.0, 0.001  # by which an honest timesheet may lag behind the watched time: slow reports, slow clocks
+# By which an honest timesheet may lag behind the watched time: slow reports, slow clocks.
+SHORTFALL_S = 60.0
+SHORTFALL_SHARE = 0.001
 LARGEST = 2**53  # number in such a timesheet
 HOLDING = (AttemptState.PLANNED, AttemptState.ACTIVE, AttemptState.ENDING)
 
@@ -98,7 +102,8 @@ def book_late_timesheet(attempt: Attempt, sheet: Timesheet, ended_by: float) -> 
 
     The job can forge that file. So a sheet is ignored if it takes back settled or watched time, or runs past ``ended_by``."""
     numbers = (*sheet.settled.values(), sheet.pending_s, sheet.age_s, sheet.steps, sheet.opened_at)
-    if (meter := attempt.meter) is None or not _is_billable(sheet) or not all(-TINY_S <= number <= LARGEST for number in numbers):
+    meter = attempt.meter
+    if meter is None or not _is_billable(sheet) or not all(-TINY_S <= number <= LARGEST for number in numbers):
         return attempt, ()
     corrected = _adopt(meter, sheet, attempt.created_at)
     settled_s = meter.held_s - meter.unreported_s - (meter.sheet or Timesheet()).pending_s
@@ -169,7 +174,8 @@ def _shares(
 def _read(meter: AttemptMeter, attempt: Attempt, view: GroupView, now: float) -> AttemptMeter:
     """Advance the meter to ``now``."""
     gone_s = view.absence.for_s if view.absence is not None and attempt.state is not AttemptState.PLANNED else 0.0
-    watched_s = view.watched_s - meter.watched_s if view.watched_s >= meter.watched_s else view.watched_s  # else it began again
+    # Else it began again.
+    watched_s = view.watched_s - meter.watched_s if view.watched_s >= meter.watched_s else view.watched_s
     new_s = max(0.0, min(now - meter.read_at, watched_s) - gone_s)
     exists = view.presence in (GroupPresence.PRESENT, GroupPresence.SILENT)
     observed_s = meter.observed_s + new_s if exists else meter.observed_s
@@ -196,15 +202,19 @@ def _falls_short(meter: AttemptMeter) -> bool:
 
 def _adopt(meter: AttemptMeter, sheet: Timesheet, created_at: float) -> AttemptMeter:
     """Replace the unreported time with what ``sheet`` says about it."""
-    if (old := meter.sheet) is None:
-        # The node's clock may be wrong, and the report may have been slow. In doubt, the job pays less.
+    old = meter.sheet
+    if old is None:
+        # The node's clock may be wrong, and the report may have been slow. In doubt, the job pays
+        # less.
         readings = (sheet.opened_at - created_at, meter.read_at - sheet.age_s - created_at)
         seconds = min((reading for reading in readings if reading >= 0), default=0.0)
         watched_s = max(0.0, meter.unreported_s - sheet.age_s)
         meter = replace(meter, lead_in=add_buckets({_first_bucket(sheet): min(seconds, max(watched_s, UNWATCHED_START_S))}))
     elif sheet.opened_at != old.opened_at:  # a new coordinator found no saved state
-        watched_s, between_s = meter.unreported_s - sheet.age_s, sheet.opened_at - old.opened_at - old.age_s
-        gap = {Bucket.RECOVERY: between_s if 0 <= between_s < watched_s else watched_s}  # the report may have been slow
+        watched_s = meter.unreported_s - sheet.age_s
+        between_s = sheet.opened_at - old.opened_at - old.age_s
+        # The report may have been slow.
+        gap = {Bucket.RECOVERY: between_s if 0 <= between_s < watched_s else watched_s}
         meter = replace(
             meter, lead_in=add_buckets(meter.lead_in, old.settled, {old.pending: old.pending_s}, gap), steps=min(0, meter.steps - old.steps)
         )
@@ -234,7 +244,8 @@ def _only_adds_idle_gpus(old: tuple[HardwareShare, ...], new: tuple[HardwareShar
 def _post(attempt: Attempt, meter: AttemptMeter, shares: tuple[HardwareShare, ...]) -> tuple[Attempt, tuple[LedgerPeriod, ...]]:
     """Return the attempt with ``meter``, and its changed periods. Those to delete have no length. ``shares``: what it holds from now on."""
     sheet = meter.sheet or Timesheet()
-    settled, steps = add_buckets(meter.lead_in, sheet.settled), max(meter.steps, sheet.steps)
+    settled = add_buckets(meter.lead_in, sheet.settled)
+    steps = max(meter.steps, sheet.steps)
     settled_until = attempt.created_at + sum(settled.values())
     periods = stretch_periods(meter.open, attempt.created_at + meter.held_s, steps - meter.steps)
     periods = fill_periods(periods, subtract_buckets(settled, meter.closed), settled_until, _guesses(attempt, meter))

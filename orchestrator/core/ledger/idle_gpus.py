@@ -31,7 +31,8 @@ class GpuCapacity:
         return GpuCapacity(**{name: amount + times * getattr(other, name) for name, amount in vars(self).items()})
 
 
-CapacityByHour = dict[tuple[float, LabelPairs], GpuCapacity]  # by the start of the hour, and the nodes' labels, which decide the price
+# By the start of the hour, and the nodes' labels, which decide the price.
+CapacityByHour = dict[tuple[float, LabelPairs], GpuCapacity]
 
 
 @dataclass(frozen=True)
@@ -69,7 +70,8 @@ def count_gpus(nodes: Iterable[Node], attempts: Iterable[Attempt]) -> dict[Label
     found: dict[LabelPairs, GpuCapacity] = {(): GpuCapacity(watched=1)}
     for node in nodes:
         if node.gpus and node.state is NodeState.READY:
-            labels, idle = tuple(sorted(node.labels.items())), max(0, node.gpus - held[node.id])
+            labels = tuple(sorted(node.labels.items()))
+            idle = max(0, node.gpus - held[node.id])
             found[labels] = found.get(labels, GpuCapacity()).plus(GpuCapacity(node.gpus, idle, idle * (node.wish is not Wish.SCHEDULABLE)))
     return found
 
@@ -88,7 +90,9 @@ def add_capacity_time(hours: CapacityByHour, gpus: dict[LabelPairs, GpuCapacity]
 
 def sum_idle_time(priced: Iterable[tuple[GpuCapacity, HourlyRate]]) -> IdleGpuTime:
     """Sum up GPU seconds. Each rate is that of one GPU."""
-    whole, costs, missing = GpuCapacity(), [], frozenset[str]()
+    whole = GpuCapacity()
+    costs = []
+    missing = frozenset[str]()
     for seconds, rate in priced:
         whole = whole.plus(seconds)
         if seconds.gpus and rate.hourly is not None:

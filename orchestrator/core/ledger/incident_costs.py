@@ -77,7 +77,8 @@ class _OutageTimeline:
         within = self._find_between(start, end)
         seconds = {index: overlap_s(start, end, self._starts[index], self._ends[index]) for index in within}
         last = len(self.incidents) - 1
-        if _has_unsaved_steps(self.incidents[last]):  # they were written off in the periods that made them
+        # They were written off in the periods that made them.
+        if _has_unsaved_steps(self.incidents[last]):
             unexplained_s = sum(period.buckets.get(bucket, 0.0) for bucket in FAILURES) - sum(seconds.values())
             written_off_s = min(period.buckets.get(Bucket.REPEATED_STEPS, 0.0), max(0.0, unexplained_s))
             seconds[last] = seconds.get(last, 0.0) + written_off_s

@@ -67,7 +67,8 @@ def compute_rate(prices: Sequence[Price], shares: Sequence[HardwareShare], at: f
     Cores that come with GPUs need no price, because GPU prices usually include them.
     """
     valid = sorted((p for p in prices if p.valid_from.timestamp() <= at), key=lambda p: (len(p.conditions), p.valid_from))
-    amounts, missing = [], set()
+    amounts = []
+    missing = set()
     for share in shares:
         gpu_type = get_label(dict(share.labels), GPU_TYPE)
         rows = [price for price in reversed(valid) if price.conditions <= {*share.labels, (RAY_GPU_TYPE, gpu_type)}]

@@ -14,7 +14,8 @@ from workers.contract.timesheet import Bucket
 
 FAILURES = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
 NOTABLE = 0.05  # smaller shares get no advice
-# Kind of waste -> its buckets, what people call it, and the remedy. That is empty if the job's owner can do nothing about it.
+# Kind of waste -> its buckets, what people call it, and the remedy. That is empty if the job's
+# owner can do nothing about it.
 WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
     "recovery": ((Bucket.RECOVERY,), "Recovering from failures", "See what failed with `keepstep incidents JOB`."),
     "repeated_steps": (

@@ -35,7 +35,9 @@ class VerbEffect(StrEnum):
     ALREADY = "no change"  # the job is already in the requested state
 
 
-_S, _DOES, _ALREADY = EffectiveState, VerbEffect.DOES, VerbEffect.ALREADY
+_S = EffectiveState
+_DOES = VerbEffect.DOES
+_ALREADY = VerbEffect.ALREADY
 # Verb -> standing -> effect, or the error code of the refusal.
 TABLE: dict[JobVerb, dict[EffectiveState, VerbEffect | str]] = {
     JobVerb.CANCEL: {

@@ -44,7 +44,8 @@ class JobDecision:
 
     def set_job_state(self, state: JobState, reason: Reason | str, message: str, **facts: Any) -> None:
         """Set the job's state, reason and message. The state may stay the same."""
-        old = self._before[0].state  # at most one transition per decision, because the database sees only the result
+        # At most one transition per decision, because the database sees only the result.
+        old = self._before[0].state
         if not can_transition(old, state) or self.job.state not in (old, state):
             raise AssertionError(f"{self.job.id}: {old} must not become {state} ({reason}: {message})")
         if (self.job.state, self.job.reason) != (state, str(reason)):
@@ -101,7 +102,8 @@ class JobDecision:
     def step(self) -> JobUpdate:
         recorded = self._events or self._incidents or self._checkpoints or self._pruned or self._checks
         after = (_with(self.job, look_again_at=None), self._attempt)
-        old, new = self._before[1], self._attempt
+        old = self._before[1]
+        new = self._attempt
         return JobUpdate(
             job=_with(self.job, look_again_at=min(self._deadlines, default=None)),
             attempt=self._attempt,

@@ -118,7 +118,8 @@ def _input(name: str, source: str | JobOutput, chain: JobDependencies, roots: St
 
 
 def _trial(spec: JobSpec, first_step: int) -> Trial | None:
-    if (trial := spec.trial) is None:
+    trial = spec.trial
+    if trial is None:
         return None
     return Trial(first_step + trial.steps, trial.seed, trial.fp32, trial.fingerprints, tuple(first_step + steps for steps in trial.pauses))
 

@@ -32,7 +32,8 @@ def decide_without_group(d: JobDecision) -> None:
     elif d.job.desired is DesiredJobState.SUSPEND:
         if not suspended:
             suspend_job(d, "suspended while it waited")
-        elif d.job.reason != Reason.SUSPENDED:  # it was held, and the end of that hold will not resume it now
+        elif d.job.reason != Reason.SUSPENDED:
+            # It was held, and the end of that hold will not resume it now.
             d.set_job_state(JobState.SUSPENDED, Reason.SUSPENDED, "suspended until you resume it")
     elif d.hold is not None:
         keep_held(d, d.hold)
@@ -135,7 +136,8 @@ def requeue_job(d: JobDecision) -> None:
 
 def describe_resume_point(job: Job) -> str:
     """Describe the state from which a stopped job continues."""
-    stored, best = job.stored_step, job.best_step
+    stored = job.stored_step
+    best = job.best_step
     if stored is None and best is None:
         return "KeepStep has saved no state, so the script continues from its own checkpoint or starts over"
     unless = ", unless it gets back the nodes that keep its snapshots" if job.turn.kept else ""

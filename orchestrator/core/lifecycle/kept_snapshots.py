@@ -19,12 +19,15 @@ from orchestrator.core.nodes.former_names import update_names
 from workers.contract.messages import Outcome
 
 KEEP_S = 24 * 3600.0
-UNSEEN_ENDS = (Reason.GROUP_LOST, Reason.NODE_LOST)  # the ranks may have trained on after their last report
+# The ranks may have trained on after their last report.
+UNSEEN_ENDS = (Reason.GROUP_LOST, Reason.NODE_LOST)
 
 
 def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: float) -> JobUpdate:
     """Add to a decision where the job's snapshots are, and whether they stay."""
-    job, attempt, before = step.job, step.attempt, step.job.turn.site
+    job = step.job
+    attempt = step.attempt
+    before = step.job.turn.site
     if attempt is None:
         return step
     site = _next_site(job, attempt, now)
@@ -44,7 +47,8 @@ def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: flo
         return replace(step, actions=tuple(spare_snapshots(a, step.job) if isinstance(a, RemoveGroup) else a for a in step.actions))
     if before and before.is_kept:
         last = attempt.number if attempt.state is AttemptState.ENDED else attempt.number - 1
-        ended = sorted({before.attempt, last}) if before.attempt <= last else []  # those between have passed their snapshots on
+        # Those between have passed their snapshots on.
+        ended = sorted({before.attempt, last}) if before.attempt <= last else []
         return replace(step, actions=(*step.actions, *(RemoveGroup(job.id, number) for number in ended)))
     return step
 
@@ -65,7 +69,8 @@ def _next_site(job: Job, attempt: Attempt, now: float) -> SnapshotSite | None:
     if attempt.state is not AttemptState.REMOVING or site is None:
         return site
     is_over = job.desired is DesiredJobState.CANCEL or attempt.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)
-    if is_over or attempt.reason == Reason.NO_ROOM_FOR_CHECKPOINT:  # older snapshots would keep taking that room
+    # Older snapshots would keep taking that room.
+    if is_over or attempt.reason == Reason.NO_ROOM_FOR_CHECKPOINT:
         return None
     if site.is_kept or _is_lost_unsaved(job, attempt):
         return replace(site, waits_since=site.waits_since or now, ready_nodes=0)

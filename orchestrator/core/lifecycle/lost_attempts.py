@@ -24,15 +24,19 @@ from workers.contract.messages import Failure, FailureClass, FollowUp, GroupRepo
 from workers.policy.diagnosis.incidents import with_lost_steps
 from workers.policy.recovery.budget import TABLE, count_spent, trim_failures
 
-REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES, Reason.AT_RUNG)  # the coordinator ends these attempts itself
-ON_PURPOSE = (Reason.TAKEN_DOWN, Reason.SUSPEND_REQUESTED, *REQUEUED)  # such ends do not count as lack of progress
+# The coordinator ends these attempts itself.
+REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES, Reason.AT_RUNG)
+# Such ends do not count as lack of progress.
+ON_PURPOSE = (Reason.TAKEN_DOWN, Reason.SUSPEND_REQUESTED, *REQUEUED)
 MIN_RELAUNCHES = 3  # without a pause, because other nodes may work
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 5.0, 900.0
+FIRST_PAUSE_S = 5.0
+LONGEST_PAUSE_S = 900.0
 
 
 def lose_attempt(d: JobDecision, reason: Reason, message: str, at: float, *, reported: bool = False) -> None:
     """End an attempt whose failure another placement may fix. ``reported``: the coordinator has already reported the incident."""
-    is_storage = reason is Reason.STORAGE_UNAVAILABLE  # however many attempts it ends, it is one incident and costs no budget
+    # However many attempts it ends, it is one incident and costs no budget.
+    is_storage = reason is Reason.STORAGE_UNAVAILABLE
     if not reported and not (is_storage and d.job.open_incidents):
         incident = _incident(d, reason, message, at)
         d.record(incidents=(incident,))
@@ -65,7 +69,8 @@ def relaunch_delay_s(job: Job, attempt: Attempt, now: float) -> float:
 
 def relaunch_job(d: JobDecision) -> None:
     """Put a job back into the queue after a lost attempt, at once or after a pause."""
-    job, attempt = d.job, d.attempt
+    job = d.job
+    attempt = d.attempt
     pause_s = relaunch_delay_s(job, attempt, d.now)
     cause = f"attempt {attempt.number}: {attempt.message}"
     if not pause_s:
@@ -93,7 +98,8 @@ def await_retry(d: JobDecision) -> None:
 
 def count_budget_use(job: Job, now: float) -> dict[FailureClass, tuple[int, int]]:
     """Return (used, limit) of each restart budget."""
-    restart, step = job.spec.restart, job.pace.counted_step or job.best_step
+    restart = job.spec.restart
+    step = job.pace.counted_step or job.best_step
     recent = [f for f in job.failures if f.at > now - restart.window_s]
     payers = dict.fromkeys(price.paid_by for price in TABLE.values())
     return {payer: (count_spent(recent, payer, restart, step), TABLE[payer].budget(restart)) for payer in payers}
@@ -139,14 +145,16 @@ def record_loss_while_leaving(d: JobDecision, report: GroupReport | None) -> Non
     gone = report.nodes.gone & (report.nodes.lineup or frozenset()) if report and report.nodes else frozenset()
     if (report is not None and not gone) or not unsaved_steps(d.job, d.attempt):
         return
-    if report is None or report.reason != Reason.TOO_FEW_NODES:  # the full job could not restore that state
+    # The full job could not restore that state.
+    if report is None or report.reason != Reason.TOO_FEW_NODES:
         _update_site(d, waits_since=d.now)
     if d.job.open_incidents:
         return
     names = ", ".join(place.label for place in d.attempt.nodes if place.index in gone)
     reason, what = (Reason.NODE_LOST, f"node {names}") if gone else (Reason.GROUP_LOST, "the group")
     incident = _incident(d, reason, f"{what} was lost while the job saved its state to leave its nodes", d.now)
-    if report is not None:  # else the next attempt may find the snapshots, or a checkpoint that was never reported
+    # Else the next attempt may find the snapshots, or a checkpoint that was never reported.
+    if report is not None:
         incident = with_lost_steps(incident, d.job.stored_step or 0, Source.STORAGE if d.job.stored_step else Source.NONE)
     incident = replace(incident, recovered_at=d.now, at_least=len(gone) in (0, len(d.attempt.nodes)))
     incident = mark_unverified(incident, "The job's events have the verification of its next start")
@@ -156,5 +164,6 @@ def record_loss_while_leaving(d: JobDecision, report: GroupReport | None) -> Non
 
 
 def _update_site(d: JobDecision, **facts: Any) -> None:
-    if (site := d.job.turn.site) is not None:
+    site = d.job.turn.site
+    if site is not None:
         d.learn(turn=replace(d.job.turn, site=replace(site, **facts)))

@@ -22,8 +22,11 @@ from workers.policy.checkpoints.interval import auto_interval
 INTERVALS = 2  # one save may fail
 WRITES = 3  # the next checkpoint waits until the last one is written and read back
 GRACE_STEPS = 5
-STORAGE_GRACE_S, MEMORY_GRACE_S = 60.0, 300.0  # the parity of a large state may take minutes
-UNSEEN_S = 30.0  # a gap between two reports counts no longer, because the job may have saved meanwhile
+# The parity of a large state may take minutes.
+STORAGE_GRACE_S = 60.0
+MEMORY_GRACE_S = 300.0
+# A gap between two reports counts no longer, because the job may have saved meanwhile.
+UNSEEN_S = 30.0
 MAX_CAUSE = 300  # characters
 NAMES = {SaveTier.SNAPSHOTS: "snapshots", SaveTier.PEERS: "copies or parity on other nodes", SaveTier.CHECKPOINTS: "checkpoints"}
 
@@ -69,7 +72,8 @@ def _saved_steps(job: Job, report: GroupReport) -> dict[SaveTier, int]:
 def _after_save(lag: SaveLag, step: int) -> SaveLag:
     if step in (0, lag.saved_step):
         return lag
-    return SaveLag(step, is_overdue=lag.is_overdue and step < lag.saved_step)  # going back saves nothing
+    # Going back saves nothing.
+    return SaveLag(step, is_overdue=lag.is_overdue and step < lag.saved_step)
 
 
 def _with_cause(lag: SaveLag, tier: SaveTier, event: GroupEvent) -> SaveLag:
@@ -89,7 +93,8 @@ def _after_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: float
     lags = {}
     for tier, lag in backlog.lags.items():
         new = replace(lag, stall_s=max(lag.stall_s, stall_s))
-        if tier is SaveTier.CHECKPOINTS and report.saving and report.saving.bytes > lag.written:  # further than any earlier try
+        # Further than any earlier try.
+        if tier is SaveTier.CHECKPOINTS and report.saving and report.saving.bytes > lag.written:
             new = replace(new, written=report.saving.bytes, idle_s=0.0)
         elif lag.saved_step == job.backlog.lags.get(tier, SaveLag()).saved_step:
             new = replace(new, steps=lag.steps + steps, seconds=lag.seconds + seconds, idle_s=lag.idle_s + seconds)
@@ -113,7 +118,8 @@ def _lacks_snapshot(job: Job, lag: SaveLag) -> bool:
 
 
 def _lacks_checkpoint(job: Job, lag: SaveLag, write_s: float, now: float) -> bool:
-    steps, seconds = job.spec.checkpoint.every_steps, job.spec.checkpoint.every_seconds
+    steps = job.spec.checkpoint.every_steps
+    seconds = job.spec.checkpoint.every_seconds
     intervals_s = [seconds] if isinstance(seconds, int | float) else []
     if "auto" in (steps, seconds):  # failures only shorten it
         intervals_s.append(auto_interval([write_s] if write_s else [], now - (job.started_at or now), failures=0))

@@ -14,7 +14,8 @@ from orchestrator.core.model.entities import Job, JobEvent, JobPause
 from orchestrator.core.model.states import DesiredJobState, JobState
 
 LONG_S = 600.0
-USUAL_FACTOR = 2.0  # times the longest harmless pause, so that an evaluation which repeats is reported only once
+# Times the longest harmless pause, so that an evaluation which repeats is reported only once.
+USUAL_FACTOR = 2.0
 BETWEEN_REPORTS_S = 3600.0
 
 
@@ -23,7 +24,8 @@ def watch_pause(step: JobUpdate, now: float) -> JobUpdate:
     job = step.job
     if job.pause.since is None and not step.events and not _is_in_trouble(job):
         return step
-    pause, events = _update_pause(step, now), step.events
+    pause = _update_pause(step, now)
+    events = step.events
     if pause.since is not None and _is_due(job, pause.since, pause.reported_at, now):
         text = f"KeepStep has seen no progress for {(now - pause.since) / 60:.0f} min. The job is {job.state} with the reason {job.reason}"
         pause = replace(pause, reported_at=now)
@@ -37,10 +39,13 @@ def is_long_pause(event: JobEvent) -> bool:
 
 
 def _update_pause(step: JobUpdate, now: float) -> JobPause:
-    job, pause = step.job, step.job.pause
-    is_wanted = job.desired is DesiredJobState.RUN or job.reason == Reason.STORAGE_UNAVAILABLE  # a suspend may wait for it too
+    job = step.job
+    pause = step.job.pause
+    # A suspend may wait for it too.
+    is_wanted = job.desired is DesiredJobState.RUN or job.reason == Reason.STORAGE_UNAVAILABLE
     if is_wanted and not job.state.final and job.reason != Reason.TAKEN_DOWN:
-        counts_steps = job.state is JobState.RUNNING and job.step is not None  # otherwise nothing would show that the pause has ended
+        # Otherwise nothing would show that the pause has ended.
+        counts_steps = job.state is JobState.RUNNING and job.step is not None
         if pause.since is not None and (_is_in_trouble(job) or (counts_steps and job.step == pause.step)):
             return replace(pause, step=job.step)  # a restore may set the step back
         if _is_in_trouble(job) or (counts_steps and any(event.reason == EventReason.LONG_PAUSE for event in step.events)):

@@ -11,7 +11,8 @@ from workers.contract.messages import GroupPhase, GroupReport
 
 REFUSED_S = 1800.0  # a job that could not save is left alone for this long
 HELD_REFUSED_S = 60.0  # or for this long if it has a hold
-EXCUSED_S = 2 * 3600.0  # then it is preempted anyway, because a job can fake an outage of its storage
+# Then it is preempted anyway, because a job can fake an outage of its storage.
+EXCUSED_S = 2 * 3600.0
 BREAK_S = 2 * REFUSED_S  # without such trouble, before that time starts again
 
 
@@ -35,7 +36,8 @@ def has_overstayed(job: Job, now: float) -> bool:
 
 def _track_inability(job: Job, report: GroupReport, now: float) -> tuple[float, float] | None:
     """A checkpoint in between does not end it, because a job could let only the final one fail."""
-    known, has_waited = job.turn.unable_to_save, job.reason == Reason.STORAGE_UNAVAILABLE
+    known = job.turn.unable_to_save
+    has_waited = job.reason == Reason.STORAGE_UNAVAILABLE
     if not (has_waited or report.waits_for_storage or (report.nodes and report.nodes.refusal)):
         return known
     return (known[0] if known and (has_waited or now - known[1] < BREAK_S) else now), now
@@ -58,6 +60,7 @@ def update_scheduling_status(job: Job, attempt: Attempt, report: GroupReport, no
     turn = replace(turn, elastic=all(rank.elastic for rank in ranks))
     lineup = len(nodes := tuple(dict.fromkeys(rank.node_index for rank in ranks))), hash(nodes)
     if turn.trains_since is not None and (lineup == turn.lineup or lineup[0] < turn.lineup[0]):
-        return replace(turn, lineup=lineup)  # neither a restart in place nor shrinking renews the minimum run
+        # Neither a restart in place nor shrinking renews the minimum run.
+        return replace(turn, lineup=lineup)
     restore_s = max((rank.first_step_at - rank.started_at for rank in ranks if rank.first_step_at and rank.started_at), default=0.0)
     return replace(turn, trains_since=now, lineup=lineup, restore_s=max(0.0, restore_s))

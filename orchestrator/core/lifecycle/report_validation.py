@@ -84,7 +84,9 @@ OUTCOME_REASONS = frozenset(
 _CAUSES = frozenset(FailureCause)
 
 CLOCK_SKEW_S = 86_400.0  # the clocks of the server and a node disagree by less
-EVENT_BURST, EVENT_RATE = 2_000_000, 2_000  # characters that the events of an attempt may take: at once, and for each second of its age
+# Characters that the events of an attempt may take: at once, and for each second of its age.
+EVENT_BURST = 2_000_000
+EVENT_RATE = 2_000
 MAX_STACKS = 1_000_000  # characters in one incident
 _CHECKPOINT_PATH = r"(/checkpoints)?/\w[\w.-]{0,200}"
 
@@ -119,7 +121,9 @@ def validate_response(kind: Any, answer: object) -> Any:
 
 class _ReportValidator:
     def __init__(self, job: Job, attempt: Attempt, folder: str, now: float) -> None:
-        self._job, self._attempt, self._now = job, attempt, now
+        self._job = job
+        self._attempt = attempt
+        self._now = now
         self._folder = _normalize_url(folder)
         self._places = {place.index: place for place in (*attempt.intake.released, *attempt.nodes)}
         self._roles = {None, *(job.spec.roles.by_rank if job.spec.roles else ())}
@@ -146,7 +150,8 @@ class _ReportValidator:
             "checkpoints": _skip_saved(report.checkpoints, "committed_at", self._attempt.checkpoints_seen),
             "checks": _skip_saved(report.checks, "at", self._attempt.checks_seen),
         }
-        if self._job.turn.can_resume is not None:  # it depends on all warnings, also those that release 0.1 has saved
+        # It depends on all warnings, also those that release 0.1 has saved.
+        if self._job.turn.can_resume is not None:
             news["events"] = _skip_saved(report.events, "seq", self._attempt.events_seen)
         return vars(report) | news
 
@@ -155,8 +160,10 @@ class _ReportValidator:
             self._problems.append("its number of nodes does not fit the job's resources")
             report = replace(report, nodes=None)
         if report.nodes is not None and report.nodes.copy_bytes and len(report.nodes.lineup or ()) != 1:
-            report = replace(report, nodes=replace(report.nodes, copy_bytes=0))  # ``copy_holders`` limits the size of the others
-        if (first := report.first_restore) and (first.step < 0 or (first.newest_step is not None and first.newest_step < first.step)):
+            # ``copy_holders`` limits the size of the others.
+            report = replace(report, nodes=replace(report.nodes, copy_bytes=0))
+        first = report.first_restore
+        if first and (first.step < 0 or (first.newest_step is not None and first.newest_step < first.step)):
             self._problems.append("its first restore has impossible steps")
             report = replace(report, first_restore=None)
         ranks = self._keep(report.ranks, self._is_own_rank, "a rank or its node is not part of the attempt")

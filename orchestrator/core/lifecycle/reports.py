@@ -47,7 +47,8 @@ def refuse_outdated(report: GroupReport, job: Job, attempt: Attempt) -> GroupRep
     """Count the attempt as lost if a new coordinator has begun with a state from before a generation that trained.
 
     Agents get the state with each launch, so a copy that only lags has that generation."""
-    trained, found = job.turn.site, report.takeover_generation
+    trained = job.turn.site
+    found = report.takeover_generation
     is_new = report.version // TERM_NUMBERS > attempt.report_version // TERM_NUMBERS
     is_outdated = is_new and trained and found is not None and (report.attempt, found) < (trained.attempt, trained.generation)
     if not is_outdated or report.outcome in (Outcome.SUCCEEDED, Outcome.FAILED):
@@ -187,7 +188,8 @@ def merge_open_incidents(old: tuple[Incident, ...], new: tuple[Incident, ...]) -
     """Merge incidents, where ``new`` replaces ``old``, and return the newest open ones. Every pass reads these with the job's row."""
     known = {i.key: i for i in (*old, *new)}
     still_open = tuple(i for i in known.values() if i.recovered_at is None)
-    return still_open[:1] + still_open[1:][1 - KEPT_INCIDENTS :]  # the first of an outage has its lost steps and its length
+    # The first of an outage has its lost steps and its length.
+    return still_open[:1] + still_open[1:][1 - KEPT_INCIDENTS :]
 
 
 def _count_lost_steps(d: JobDecision, report: GroupReport) -> None:
@@ -205,9 +207,11 @@ def _count_lost_steps(d: JobDecision, report: GroupReport) -> None:
 
 
 def _recount_loss_while_leaving(d: JobDecision, report: GroupReport) -> None:
-    site, first = d.job.turn.site, report.first_restore
+    site = d.job.turn.site
+    first = report.first_restore
     if site and site.incident and first and site.incident.attempt < report.attempt:
-        if not any(i.attempt < report.attempt for i in d.job.open_incidents):  # else one of those counts the steps
+        # Else one of those counts the steps.
+        if not any(i.attempt < report.attempt for i in d.job.open_incidents):
             d.record(incidents=(with_lost_steps(site.incident, first.step, first.source, first.newest_step),))
         d.learn(turn=replace(d.job.turn, site=replace(site, incident=None)))
 

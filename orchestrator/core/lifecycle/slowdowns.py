@@ -17,8 +17,12 @@ from orchestrator.core.model.entities import Job
 from orchestrator.core.model.node_history import SpeedSamples
 from workers.contract.messages import RankReport
 
-SAMPLE_S, SAMPLE_STEPS = 10.0, 5  # between two samples, at least
-ENOUGH_SAMPLES, LASTING_SAMPLES = 6, 12  # to know a speed, and to call it a slowdown
+# Between two samples, at least.
+SAMPLE_S = 10.0
+SAMPLE_STEPS = 5
+# To know a speed, and to call it a slowdown.
+ENOUGH_SAMPLES = 6
+LASTING_SAMPLES = 12
 SLOW_SHARE = 0.2  # of the speed
 NOISE_SHARE = 0.1
 MIN_LOSS_S = 60.0  # so that a busy moment moves no job
@@ -39,7 +43,8 @@ def sample_speed(d: JobDecision, speed: SpeedSamples, ranks: Sequence[RankReport
     if step_s <= 0 or any(rank.counted for rank in ranks):
         return speed
     bottleneck = find_bottleneck(d.attempt, d.job.spec)
-    sampled_s = min(elapsed_s, 2 * max(SAMPLE_S, SAMPLE_STEPS * step_s))  # one sample says little about a long gap
+    # One sample says little about a long gap.
+    sampled_s = min(elapsed_s, 2 * max(SAMPLE_S, SAMPLE_STEPS * step_s))
     speed = _count_loss(speed, _find_slow_node(bottleneck, ranks, step_s), bottleneck.share or 0.0, sampled_s)
     times = (*speed.step_times, step_s)[-LASTING_SAMPLES:]
     lost_s = min(speed.lost_s, tolerated_loss_s(d.job))
@@ -65,7 +70,8 @@ def _count_loss(speed: SpeedSamples, node_id: str | None, share: float, seconds:
 
 def _report_slowdown(d: JobDecision, speed: SpeedSamples, bottleneck: BottleneckVerdict) -> SpeedSamples:
     """After a report, the slow steps are the usual ones. So the next report needs a recovery, or another fifth."""
-    times, usual_s = speed.step_times, speed.usual_s
+    times = speed.step_times
+    usual_s = speed.usual_s
     if len(times) < ENOUGH_SAMPLES:
         return speed
     if usual_s is None or max(times) < usual_s:

@@ -120,7 +120,8 @@ def decide_job(
     report = _find_new_report(view, attempt)
     if report is not None:
         report = explain_missing_files(refuse_outdated(report, job, attempt), job)
-    stale = view.presence is GroupPresence.PRESENT and report is None  # a new coordinator has nothing to report until it finds its agents
+    # A new coordinator has nothing to report until it finds its agents.
+    stale = view.presence is GroupPresence.PRESENT and report is None
     presence = GroupPresence.SILENT if stale else view.presence
     seen = ObservedGroup(presence, report, roots, _reachability(d, presence), view)
     if report is not None:
@@ -202,7 +203,8 @@ def _handle_outcome(d: JobDecision, seen: ObservedGroup) -> bool:
     if report.reason in REQUEUED and not asked:
         record_loss_while_leaving(d, report)
         _remove(d, outcome=report.outcome, reason=report.reason, message=report.message, ended_at=ended_at)
-    elif _is_suspending(d) and report.outcome in (Outcome.STOPPED, Outcome.LOST):  # not a failure, whatever ended it
+    elif _is_suspending(d) and report.outcome in (Outcome.STOPPED, Outcome.LOST):
+        # Not a failure, whatever ended it.
         record_loss_while_leaving(d, report)
         unsaved = f"its newest state could not be saved: {report.unsaved}" if report.unsaved is not None else ""
         message = report.message if report.outcome is Outcome.LOST else unsaved
@@ -277,14 +279,17 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
     wanted = d.hold.why if d.hold and d.job.desired is DesiredJobState.RUN else wanted
     if d.job.is_paused_by_verification:
         wanted = WHY_PAUSED
-    if (reason := _why_suspending(d)) is Reason.TAKEN_DOWN:
+    reason = _why_suspending(d)
+    if reason is Reason.TAKEN_DOWN:
         wanted = "`keepstep down`, a shutdown or an upgrade stops its cluster"
     d.learn_attempt(reason=str(reason))
     if reason is Reason.PREEMPTED:  # the job gets that reason once it is back in the queue
-        wanted, reason = OVERSTAYED, Reason.SUSPEND_REQUESTED
+        wanted = OVERSTAYED
+        reason = Reason.SUSPEND_REQUESTED
     if seen.report is not None and seen.report.waits_for_storage:
         d.set_job_state(d.job.state, Reason.STORAGE_UNAVAILABLE, f"{wanted}; {seen.report.message}")
-    elif d.job.reason != Reason.STORAGE_UNAVAILABLE:  # it stays until the group has ended, see ``_outwaits_storage``
+    elif d.job.reason != Reason.STORAGE_UNAVAILABLE:
+        # It stays until the group has ended, see ``_outwaits_storage``.
         d.set_job_state(d.job.state, reason, _ending_text(f"{wanted}; saving its state and ending its ranks", seen))
     if d.attempt.state is AttemptState.PLANNED and seen.presence is GroupPresence.ABSENT:
         _remove(d, message="it had not started")
@@ -295,7 +300,8 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
 
 def _outwaits_storage(d: JobDecision) -> bool:
     """Return whether a suspend has no deadline, because the job had to wait for its storage. Limits of cost and time still apply."""
-    if d.job.suspended_by is not None or d.must_leave:  # a job can fake an outage, and must not defy an operator or the queue
+    # A job can fake an outage, and must not defy an operator or the queue.
+    if d.job.suspended_by is not None or d.must_leave:
         return False
     limit = run_deadline(d.job)
     responds = d.job.unreachable_since is None or d.now - d.job.unreachable_since < FINAL_SAVE_S
@@ -379,7 +385,9 @@ def _follow(d: JobDecision, seen: ObservedGroup) -> bool:
         return True
     state, reason, text = shown
     if state is JobState.STARTING and d.job.state in (JobState.RUNNING, JobState.RECOVERING):
-        state, reason, text = JobState.RECOVERING, Reason.RECOVERING, "a new coordinator is connecting to its agents"
+        state = JobState.RECOVERING
+        reason = Reason.RECOVERING
+        text = "a new coordinator is connecting to its agents"
     if state is JobState.RECOVERING and seen.report.incidents:
         text = seen.report.incidents[-1].message
     d.set_job_state(state, reason, seen.report.message or text)
@@ -403,7 +411,8 @@ def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool, will_r
     if d.attempt.state is not AttemptState.ENDING:
         d.set_attempt_state(AttemptState.ENDING)
         seen = replace(seen, view=replace(seen.view, in_state_s=0.0))
-    # If all ranks have finished, the last checkpoint is being written. A group that never answered has nothing to save.
+    # If all ranks have finished, the last checkpoint is being written. A group that never answered
+    # has nothing to save.
     answered = d.attempt.report_version > 0
     # A cancel is also how users give up a silent group.
     responds = d.job.unreachable_since is None or d.now - d.job.unreachable_since < END_MARGIN_S
@@ -424,21 +433,24 @@ def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool, will_r
 
 
 def _remove(d: JobDecision, outcome: Outcome | None = None, **facts: Any) -> None:
-    if d.attempt.reason == facts.get("reason", d.attempt.reason) == Reason.PREEMPTED:  # by the server, so no report says why
+    # By the server, so no report says why.
+    if d.attempt.reason == facts.get("reason", d.attempt.reason) == Reason.PREEMPTED:
         facts["message"] = "; ".join(filter(None, (OVERSTAYED, facts.get("message"))))
     d.set_attempt_state(AttemptState.REMOVING, outcome=outcome, **{"ended_at": d.now, **facts})
     d.add_action(RemoveGroup(d.job.id, d.attempt.number))
 
 
 def _handle_removal(d: JobDecision, view: GroupView, removed: bool, problem: str | None) -> None:
-    job, attempt = d.job, d.attempt
+    job = d.job
+    attempt = d.attempt
     unsettled = attempt.outcome not in (Outcome.SUCCEEDED, Outcome.FAILED)
     out_of_reach = view.presence is GroupPresence.ABSENT and view.absence is not None and view.absence.out_of_reach
     cancelled_late = job.desired is DesiredJobState.CANCEL and unsettled and not job.state.final and job.state is not JobState.CANCELLING
     if cancelled_late:
         d.set_job_state(JobState.CANCELLING, Reason.CANCEL_REQUESTED, "cancel requested; removing its resources")
     elif out_of_reach and not has_no_ranks_left(attempt) and not _is_over(d, view) and problem is None:
-        # Everything reachable is removed. The rest ends on its own, and is removed again once it must have ended.
+        # Everything reachable is removed. The rest ends on its own, and is removed again once it
+        # must have ended.
         _explain_slow_removal(d, "lost a node; if the node is only disconnected, its ranks end on their own within seconds")
         return
     elif removed and view.presence is GroupPresence.ABSENT:
@@ -462,7 +474,8 @@ def _settle(d: JobDecision) -> None:
     """Set the job's next state after its attempt was removed completely."""
     if has_made_progress(d.job, d.attempt):
         d.learn(stalled=0)
-    job, attempt = d.job, d.attempt
+    job = d.job
+    attempt = d.attempt
     if attempt.outcome is Outcome.SUCCEEDED:
         d.set_job_state(JobState.SUCCEEDED, Reason.COMPLETED, attempt.message, ended_at=attempt.ended_at)
     elif job.state is JobState.CANCELLING and job.is_at_target:

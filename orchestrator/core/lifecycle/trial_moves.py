@@ -56,7 +56,8 @@ def watch_nodes(d: JobDecision, report: GroupReport, has_new_stage: bool) -> Non
     history = _add_crashes(d, d.job.turn.node_history, report.incidents)
     if has_new_stage:
         history = _forget_speed(d, history, history.speed.ranks)
-    held = {place.index: place for place in d.attempt.nodes}  # the names in a report are not validated
+    # The names in a report are not validated.
+    held = {place.index: place for place in d.attempt.nodes}
     ranks = [r for r in d.attempt.ranks if not r.serves and r.generation == report.generation and r.node_index in held]
     places = {rank.rank: held[rank.node_index] for rank in ranks}
     if report.phase is GroupPhase.RUNNING and ranks:
@@ -83,14 +84,16 @@ def _trained_s(d: JobDecision) -> float:
 
 def _forget_speed(d: JobDecision, history: NodeHistory, ranks: int) -> NodeHistory:
     move = None if history.move and history.move.is_for_speed else history.move
-    steps = d.job.pace.total.steps + RING // 2  # until then, earlier steps or the warm-up decide the median
+    # Until then, earlier steps or the warm-up decide the median.
+    steps = d.job.pace.total.steps + RING // 2
     return replace(history, speed=SpeedSamples(ranks, _trained_s(d), steps), move=move)
 
 
 def _is_crash(incident: Incident) -> bool:
     if incident.blamed_rank is None or incident.number:
         return False
-    if incident.cause == FailureCause.HANG:  # those of the infrastructure come from a SIGSTOP or a drill
+    # Those of the infrastructure come from a SIGSTOP or a drill.
+    if incident.cause == FailureCause.HANG:
         return incident.kind is FailureClass.UNKNOWN
     return gives_strike(incident)
 
@@ -122,10 +125,12 @@ def _move_for_crashes(d: JobDecision, history: NodeHistory, places: NodesByRank)
 
 
 def _move_for_speed(d: JobDecision, history: NodeHistory, places: NodesByRank) -> TrialMove | None:
-    speed, move = history.speed, history.move
+    speed = history.speed
+    move = history.move
     if speed.lost_s < tolerated_loss_s(d.job) or (move and (move.is_for_speed or not move.successor)):
         return None
-    if any(result.is_for_speed for result in _recent_vain_moves(d, history)):  # on any node: many ranks may have more work
+    # On any node: many ranks may have more work.
+    if any(result.is_for_speed for result in _recent_vain_moves(d, history)):
         return None
     if not _moves_without_loss(d.job) or (rank := _find_rank(places, speed.slow_node_id)) is None:
         return None
@@ -151,7 +156,8 @@ def _await_move(d: JobDecision, history: NodeHistory, move: TrialMove, places: N
     if _find_rank(places, move.node.node_id) is None:
         history = replace(history, crashes=(), speed=replace(history.speed, step_times=(), slow_node_id=None, lost_s=0.0))
         successor = places.get(move.rank)
-        if successor is None or successor.label == move.node.label:  # the job has shrunk, or the node has restarted
+        # The job has shrunk, or the node has restarted.
+        if successor is None or successor.label == move.node.label:
             return replace(history, move=None)
         return replace(history, move=replace(move, successor=successor, trained_s=_trained_s(d)))
     if move.is_for_speed:
@@ -184,9 +190,12 @@ def _has_proof(d: JobDecision, history: NodeHistory, move: TrialMove) -> bool:
 
 
 def _judge_move(d: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank) -> NodeHistory:
-    old, new, speed = move.node, move.successor, history.speed
+    old = move.node
+    new = move.successor
+    speed = history.speed
     assert new is not None
-    if _find_rank(places, old.node_id) is not None:  # it is back, so its health says nothing against that node
+    # It is back, so its health says nothing against that node.
+    if _find_rank(places, old.node_id) is not None:
         return replace(history, move=None)
     if move.slow_step_s is None:
         has_followed = sum(crash.node_id == new.node_id for crash in history.crashes) >= RETURNED_CRASHES

@@ -22,7 +22,8 @@ def _restores(job: Job, attempt: Attempt) -> bool:
 
 def with_lost_work(step: JobUpdate) -> JobUpdate:
     """Count the unsaved steps of a job that has just failed as lost: in its ledger, and in the incident that ended it."""
-    job, attempt = step.job, step.attempt
+    job = step.job
+    attempt = step.attempt
     if attempt is None or not _restores(job, attempt):
         return step
     last = [i for i in job.open_incidents[-1:] if i.last_step is not None]

@@ -44,7 +44,8 @@ def pause_if_differs(d: JobDecision, report: GroupReport) -> None:
         return
     generations = {resume.generation for resume in report.resumes if resume.verification is Verification.DIFFERS}
     if job.paused_attempt == report.attempt - 1:
-        generations.discard(d.attempt.first_generation)  # the user asked for this resume, and knew that it may differ
+        # The user asked for this resume, and knew that it may differ.
+        generations.discard(d.attempt.first_generation)
     if generations:
         d.learn(desired=DesiredJobState.SUSPEND, paused_attempt=report.attempt)
 

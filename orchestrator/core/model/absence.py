@@ -18,7 +18,8 @@ class AbsenceKind(StrEnum):
     GROUP = "group"  # all its nodes are present
     NODE = "node"  # the node may only be disconnected, with its ranks still training
     RAY = "ray"  # Ray was restarted or is gone; ranks may outlive the old Ray cluster
-    LOCAL_RAY = "local_ray"  # Ray was restarted on the only machine; the ranks ended with the old one
+    # Ray was restarted on the only machine; the ranks ended with the old one.
+    LOCAL_RAY = "local_ray"
 
 
 # Seconds after which no rank can still be alive.
@@ -26,7 +27,8 @@ OVER_AFTER_S = {
     AbsenceKind.GROUP: 3.0,
     AbsenceKind.LOCAL_RAY: 3.0,
     AbsenceKind.NODE: RANKS_END_S,
-    # A coordinator may keep leading until its raylet ends, 60 s after Ray's control service has gone.
+    # A coordinator may keep leading until its raylet ends, 60 s after Ray's control service has
+    # gone.
     AbsenceKind.RAY: 75.0,
 }
 

@@ -38,7 +38,8 @@ class CapacityClaim:
     nodes: tuple[str, ...]
     evictions: tuple[PlannedEviction, ...]
     due_at: float
-    binds: bool = True  # False while a victim is in its minimum run. Until then, each pass plans it again
+    # False while a victim is in its minimum run. Until then, each pass plans it again.
+    binds: bool = True
 
 
 @dataclass(frozen=True)
@@ -50,7 +51,8 @@ class SnapshotSite:
     nodes: tuple[str, ...]
     waits_since: float | None = None  # for these nodes; None unless the attempt was lost unsaved
     ready_nodes: int = 0  # the most that the cluster has had since then
-    incident: Incident | None = None  # a loss while the job left these nodes; the next restore shows what it has cost
+    # A loss while the job left these nodes; the next restore shows what it has cost.
+    incident: Incident | None = None
 
     @property
     def is_kept(self) -> bool:
@@ -75,9 +77,12 @@ class CopySite:
     holder: NodePlace | None = None
     is_acknowledged: bool = False  # until then, the job's reports are about the holder before
     obstacle: CopyObstacle | None = None
-    shares_machine: bool = False  # with the node that trains, as the local nodes of `keepstep up` do
-    withdrawn: tuple[str, ...] = ()  # ids of earlier holders, whose copy the job may need until the new one has a step
-    last_state_on: str | None = None  # id of the node with the job's last good state; it stays set after that holder is withdrawn
+    # With the node that trains, as the local nodes of `keepstep up` do.
+    shares_machine: bool = False
+    # Ids of earlier holders, whose copy the job may need until the new one has a step.
+    withdrawn: tuple[str, ...] = ()
+    # Id of the node with the job's last good state; it stays set after that holder is withdrawn.
+    last_state_on: str | None = None
 
 
 @dataclass(frozen=True)
@@ -86,16 +91,19 @@ class SchedulingStatus:
 
     claim: CapacityClaim | None = None
     can_resume: bool | None = None  # True: it has shown that. False: a warning puts it in doubt
-    elastic: bool | None = None  # its script allows another number of ranks; None: it has not trained yet
+    # Its script allows another number of ranks; None: it has not trained yet.
+    elastic: bool | None = None
     save_s: float = 0.0  # for its newest checkpoint
     restore_s: float = 0.0  # from the newest launch of its ranks to their first step
     trains_since: float | None = None  # on its current nodes
     lineup: tuple[int, int] = (0, 0)  # number and hash of those nodes
     stays_until: float | None = None  # it could not make room, and is not asked again before this
-    unable_to_save: tuple[float, float] | None = None  # the first and the last time that it has said so, without a long break
+    # The first and the last time that it has said so, without a long break.
+    unable_to_save: tuple[float, float] | None = None
     held_since: float | None = None  # while it has a hold, but still runs
     retry_at: float | None = None  # it keeps losing attempts, and stays out of the queue until then
-    revision: int = 0  # counts the changes of its spec and secrets, so that a running group gets each
+    # Counts the changes of its spec and secrets, so that a running group gets each.
+    revision: int = 0
     node_history: NodeHistory = field(default_factory=NodeHistory)
     site: SnapshotSite | None = None
     copy: CopySite | None = None

@@ -104,8 +104,10 @@ class Job:
     desired: DesiredJobState = DesiredJobState.RUN
     grace_s: float | None = None  # from the cancel request; None: the spec's
     forced: bool = False  # the cancel request skips the final checkpoint
-    suspended_by: str | None = None  # the operator whose suspension only operators may end; it outlasts a cancel
-    suspended_at: float | None = None  # start of the current suspension, or of the wait after a preemption
+    # The operator whose suspension only operators may end; it outlasts a cancel.
+    suspended_by: str | None = None
+    # Start of the current suspension, or of the wait after a preemption.
+    suspended_at: float | None = None
     suspended_s: float = 0.0  # total length of earlier suspensions since it first ran
     resumed_at: float | None = None  # when it was last put back into the queue
     parent: str | None = None  # id of the job that it retries, which may be deleted by now
@@ -121,16 +123,19 @@ class Job:
     failures: tuple[Failure, ...] = ()  # charged to the restart budgets, newest last
     restarts: int = 0  # of its ranks, over all attempts
     stalled: int = 0  # attempts lost in a row without a new best step
-    open_incidents: tuple[Incident, ...] = ()  # oldest first; the next attempt that trains closes them
+    # Oldest first; the next attempt that trains closes them.
+    open_incidents: tuple[Incident, ...] = ()
     unreachable_since: float | None = None
     pause: JobPause = JobPause()
     backlog: SaveBacklog = field(default_factory=SaveBacklog)
-    started_at: float | None = None  # first time RUNNING, or when its ranks began if they ended before
+    # First time RUNNING, or when its ranks began if they ended before.
+    started_at: float | None = None
     ended_at: float | None = None
     saving: SaveProgress | None = None  # the checkpoint that is being written
     pace: JobPace = field(default_factory=JobPace)
     estimated_start_at: float | None = None  # valid while it waits for room
-    look_again_at: float | None = None  # when the reconciler must decide again even if nothing changes
+    # When the reconciler must decide again even if nothing changes.
+    look_again_at: float | None = None
     waits: WaitTimes = field(default_factory=WaitTimes)  # since its submit, without the current one
     project: str = DEFAULT_PROJECT
     user: str = "admin"  # who submitted it
@@ -140,10 +145,12 @@ class Job:
     cost_limit: CostLimit | None = None
     set_state: ExperimentState | None = None  # None unless it is a sweep or a study
     member_of: str = ""  # id of its set
-    stop_at: int | None = None  # the step of its next rung; for a trial, the one by which it had reached its target
+    # The step of its next rung; for a trial, the one by which it had reached its target.
+    stop_at: int | None = None
     message_source: str = CONTROL  # as for an event
     protection: ProtectionState = field(default_factory=ProtectionState)
-    paused_attempt: int | None = None  # the newest one that the reconciler has suspended, because a resume differed
+    # The newest one that the reconciler has suspended, because a resume differed.
+    paused_attempt: int | None = None
 
     @property
     def kind(self) -> Literal["job", "sweep", "study"]:
@@ -176,7 +183,8 @@ class Job:
     @property
     def has_copy(self) -> bool:
         """Whether its copy holder has a whole step."""
-        site, behind = self.copy_site, self.pace.behind
+        site = self.copy_site
+        behind = self.pace.behind
         return site is not None and site.is_acknowledged and behind is not None and behind.on_peers is not None
 
     @property
@@ -196,7 +204,8 @@ class ReportIntake:
     released: tuple[NodePlace, ...] = ()  # its former nodes, which its incidents may still name
     event_size: int = 0  # characters that its events take
     problems: tuple[str, ...] = ()  # each has had its event
-    awaiting_verdict: tuple[Incident, ...] = ()  # recovered, but the verification of their resume has not ended
+    # Recovered, but the verification of their resume has not ended.
+    awaiting_verdict: tuple[Incident, ...] = ()
     all_ranks_ended: bool = False  # see ``GroupReport``
 
 
@@ -302,7 +311,8 @@ class Node:
     stopped_ids: tuple[str, ...] = ()  # of the earlier nodes of its name that shut down in this way
     # Only in a node's record:
     siblings: tuple[Node, ...] = ()  # the machine's other living workers
-    overlaps_since: float | None = None  # it joined beside another worker, which may be its dead predecessor
+    # It joined beside another worker, which may be its dead predecessor.
+    overlaps_since: float | None = None
 
     @property
     def is_server(self) -> bool:
@@ -348,17 +358,27 @@ class ClusterView:
     attempts: dict[str, Attempt]  # newest attempt by job id
     groups: dict[tuple[str, int], GroupView]  # by (job id, attempt number)
     nodes: tuple[Node, ...] | None  # None: Ray did not answer
-    removed: frozenset[tuple[str, int]] = frozenset()  # groups whose removal had finished before this observation
-    removal_problems: dict[tuple[str, int], str] = field(default_factory=dict)  # why the last removal of a group failed
-    locked: dict[str, str] = field(default_factory=dict)  # waiting job -> why its secrets cannot be decrypted, with the remedy
-    orphaned_groups: frozenset[tuple[str, int]] = frozenset()  # groups that exist although their attempt has ENDED or is unknown
+    # Groups whose removal had finished before this observation.
+    removed: frozenset[tuple[str, int]] = frozenset()
+    # Why the last removal of a group failed.
+    removal_problems: dict[tuple[str, int], str] = field(default_factory=dict)
+    # Waiting job -> why its secrets cannot be decrypted, with the remedy.
+    locked: dict[str, str] = field(default_factory=dict)
+    # Groups that exist although their attempt has ENDED or is unknown.
+    orphaned_groups: frozenset[tuple[str, int]] = frozenset()
     in_check: frozenset[str] = frozenset()  # ids of nodes whose health check new jobs wait for
-    without_storage: frozenset[str] = frozenset()  # ids of nodes that do not share the server's storage
-    sick: dict[str, str] = field(default_factory=dict)  # id of a node that KeepStep drains -> its fault
-    barred: dict[str, set[str]] = field(default_factory=dict)  # project -> ids of suspect nodes on which its jobs could not start
+    # Ids of nodes that do not share the server's storage.
+    without_storage: frozenset[str] = frozenset()
+    # Id of a node that KeepStep drains -> its fault.
+    sick: dict[str, str] = field(default_factory=dict)
+    # Project -> ids of suspect nodes on which its jobs could not start.
+    barred: dict[str, set[str]] = field(default_factory=dict)
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
-    memory_percent: dict[str, float] = field(default_factory=dict)  # in use, by the name of each node whose monitor says so
-    warm_nodes: dict[str, list[str]] = field(default_factory=dict)  # job id -> ids of the free nodes that are ready to take over
+    # In use, by the name of each node whose monitor says so.
+    memory_percent: dict[str, float] = field(default_factory=dict)
+    # Job id -> ids of the free nodes that are ready to take over.
+    warm_nodes: dict[str, list[str]] = field(default_factory=dict)
     rules: SchedulerConfig = field(default_factory=SchedulerConfig)
-    sets: dict[str, Job] = field(default_factory=dict)  # sweeps and studies that have not ended; they are not in ``jobs``
+    # Sweeps and studies that have not ended; they are not in ``jobs``.
+    sets: dict[str, Job] = field(default_factory=dict)
     parents: dict[str, AwaitedJob] = field(default_factory=dict)  # that ``jobs`` await

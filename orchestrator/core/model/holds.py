@@ -13,7 +13,8 @@ from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.states import DesiredJobState, JobState
 
-PAUSE_WITHIN_S = 600.0  # besides four steps and two saves. After that, a job is suspended even if it loses steps
+# Besides four steps and two saves. After that, a job is suspended even if it loses steps.
+PAUSE_WITHIN_S = 600.0
 
 
 class JobHold(NamedTuple):
@@ -35,7 +36,8 @@ def find_hold(job: Job, sets: Mapping[str, Job], projects: Mapping[str, Project]
             return JobHold(
                 Reason.COST_LIMIT_REACHED, f"{who} has reached its max_cost of {limit.amount:,.10g}", advise_raising_limit(limited)
             )
-    if (project := projects.get(job.project)) and (limit := project.cost_limit) is not None and limit.in_month(now).reached:
+    project = projects.get(job.project)
+    if project and (limit := project.cost_limit) is not None and limit.in_month(now).reached:
         why = f"project {project.name} has reached its monthly max_cost of {limit.amount:,.10g}"
         return JobHold(Reason.COST_LIMIT_REACHED, why, f"wait for the next month, or {advise_raising_limit(project)}")
     return None

@@ -10,7 +10,8 @@ from itertools import pairwise
 
 GPU_TYPE = "gpu_type"  # an operator's label, which wins over Ray's
 RAY_GPU_TYPE = "ray.io/accelerator-type"  # Ray's name for the GPUs that it finds
-BRANDS = frozenset({"nvidia", "tesla", "geforce", "amd", "instinct"})  # Ray drops some of them from its names
+# Ray drops some of them from its names.
+BRANDS = frozenset({"nvidia", "tesla", "geforce", "amd", "instinct"})
 
 NodeLabels = Mapping[str, str]
 
@@ -23,7 +24,8 @@ def get_label(labels: NodeLabels, name: str) -> str:
 @lru_cache(maxsize=4096)
 def matches_gpu_type(wanted: str, reported: str) -> bool:
     """Return whether each word of ``wanted`` is a whole word of ``reported``, in any case. RTX4090 also names RTX 4090."""
-    asked, found = set(_words(wanted)), _words(reported)
+    asked = set(_words(wanted))
+    found = _words(reported)
     return (asked - BRANDS or asked) <= {*found, *map("".join, pairwise(found))}
 
 

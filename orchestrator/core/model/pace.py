@@ -9,10 +9,13 @@ from workers.contract.machines import is_concentrated
 from workers.contract.messages import RankReport
 from workers.contract.timesheet import Bucket, Timesheet
 
-HALF_LIFE_S = 3600.0  # older steps count half as much, so that the pace follows a job that speeds up or slows down
+# Older steps count half as much, so that the pace follows a job that speeds up or slows down.
+HALF_LIFE_S = 3600.0
 MIN_STEPS = 5
 RESIZED = 0.01  # the weight that steps keep when the number of ranks changes
-SAMPLE = 0.1  # interruptions are spread over at least this share of the remaining time, or one early failure would predict thousands
+# Interruptions are spread over at least this share of the remaining time, or one early failure
+# would predict thousands.
+SAMPLE = 0.1
 STEPPING = (Bucket.PRODUCTIVE, Bucket.DATA_WAIT, Bucket.COMMUNICATION)
 PAUSING = (Bucket.CHECKPOINT, Bucket.BETWEEN_STEPS)
 INTERRUPTED = (Bucket.RECOVERY, Bucket.REPEATED_STEPS, Bucket.MOVING)
@@ -35,7 +38,8 @@ class SnapshotLag:
 
     in_memory: int | None
     on_peers: int | None
-    shares_machine: bool = False  # one machine has most of the nodes, so ``on_peers`` does not hold for its loss
+    # One machine has most of the nodes, so ``on_peers`` does not hold for its loss.
+    shares_machine: bool = False
 
     @classmethod
     def of(cls, ranks: Sequence[RankReport]) -> SnapshotLag | None:
@@ -64,9 +68,11 @@ class JobPace:
     counted: ProgressTotals = ProgressTotals()
     attempt: int = 0
     ranks: int = 0
-    opened_at: float = 0.0  # of the counted timesheet; a coordinator that finds no saved state opens a new one
+    # Of the counted timesheet; a coordinator that finds no saved state opens a new one.
+    opened_at: float = 0.0
     behind: SnapshotLag | None = None
-    counted_step: int | None = None  # for a script that reports no steps; see ``workers.policy.model.group_state.StepProgress``
+    # For a script that reports no steps; see ``workers.policy.model.group_state.StepProgress``.
+    counted_step: int | None = None
 
     @property
     def steps_per_second(self) -> float | None:
@@ -78,7 +84,8 @@ class JobPace:
         """Return how long more steps will take; None until enough were measured.
 
         Steps take as long as recent ones. Pauses and interruptions are rare, so they count with their average over the whole job."""
-        total, recent = self.total, self.recent
+        total = self.total
+        recent = self.recent
         if total.steps < MIN_STEPS or min(total.stepping_s, recent.steps) <= 0:
             return None
         undisturbed_s = steps * (recent.stepping_s / recent.steps + total.pausing_s / total.steps)
@@ -87,8 +94,10 @@ class JobPace:
     def after(self, attempt: int, ranks: int, sheet: Timesheet) -> JobPace:
         """Return the pace with what is new in ``sheet``."""
         seconds = (sum(sheet.settled.get(bucket, 0.0) for bucket in buckets) for buckets in (STEPPING, PAUSING, INTERRUPTED))
-        counted = ProgressTotals(max(0, sheet.steps - 1), *seconds)  # the first step has its own bucket
-        counted = replace(counted, interrupted_s=counted.interrupted_s - sheet.drill_s)  # drills predict no failures
+        # The first step has its own bucket.
+        counted = ProgressTotals(max(0, sheet.steps - 1), *seconds)
+        # Drills predict no failures.
+        counted = replace(counted, interrupted_s=counted.interrupted_s - sheet.drill_s)
         new = counted.plus(self.counted, -1.0) if (attempt, sheet.opened_at) == (self.attempt, self.opened_at) else counted
         if new.steps < 0 or new.stepping_s < 0:  # a new coordinator has not caught up yet
             return self

@@ -14,7 +14,8 @@ from dataclasses import dataclass, field, replace
 from workers.contract.timesheet import Bucket, Timesheet
 
 HOUR = 3600.0
-STEPPING = (Bucket.PRODUCTIVE, Bucket.DATA_WAIT, Bucket.COMMUNICATION, Bucket.CHECKPOINT, Bucket.BETWEEN_STEPS)  # the time of new steps
+# The time of new steps.
+STEPPING = (Bucket.PRODUCTIVE, Bucket.DATA_WAIT, Bucket.COMMUNICATION, Bucket.CHECKPOINT, Bucket.BETWEEN_STEPS)
 TINY_S = 1e-5  # above the rounding error of Unix times
 BucketAmounts = dict[Bucket, float]
 
@@ -64,7 +65,8 @@ class AttemptMeter:
     steps: int = 0  # the timesheet's count up to which steps are in periods
     watched_s: float = 0.0  # of the GroupView at ``read_at``
     gone: tuple[int, ...] = ()  # indexes of the attempt's nodes that are lost or have left it
-    extra: dict[int, Bucket] = field(default_factory=dict)  # by index: the nodes that it pays for, but that do not train
+    # By index: the nodes that it pays for, but that do not train.
+    extra: dict[int, Bucket] = field(default_factory=dict)
     idle_gpus: dict[str, int] = field(default_factory=dict)  # how many are idle now, by node id
     had_idle_gpus: bool = False
     observed_s: float = 0.0  # how long servers have seen the group exist, in total
@@ -115,7 +117,8 @@ def stretch_periods(periods: Sequence[LedgerPeriod], end: float, new_steps: int)
     while (hour := ((last.start + TINY_S) // HOUR + 1) * HOUR) < end - TINY_S:
         part = steps * (hour - last.end) / (end - last.end)
         result.append(replace(last, seconds=hour - last.start, steps=last.steps + part))
-        last, steps = LedgerPeriod(last.number + 1, hour, last.shares), steps - part
+        last = LedgerPeriod(last.number + 1, hour, last.shares)
+        steps = steps - part
     return [*result, replace(last, seconds=max(0.0, end - last.start), steps=last.steps + steps)]
 
 
@@ -133,9 +136,11 @@ def fill_periods(
         total = sum(own.values())
         kept.append(scale_buckets(own, room / total) if total > room else own)
         settled = subtract_buckets(settled, kept[-1])
-    new_s, result = sum(settled.values()), []
+    new_s = sum(settled.values())
+    result = []
     for period, room, own in zip(periods, rooms, kept, strict=True):
-        parts, at = [own, scale_buckets(settled, (room - sum(own.values())) / new_s) if new_s else {}], settled_until
+        parts = [own, scale_buckets(settled, (room - sum(own.values())) / new_s) if new_s else {}]
+        at = settled_until
         for bucket, seconds in guesses:
             parts.append({bucket: overlap_s(period.start, period.end, at, at + seconds)})
             at += seconds

@@ -10,7 +10,10 @@ from functools import cached_property, lru_cache
 from orchestrator.core.model.node_labels import GPU_TYPE, NodeSelector
 from orchestrator.core.spec.sections import Resources
 
-CPUS, GPUS, MEMORY = "cpus", "gpus", "memory_gb"  # memory in GiB (2^30 bytes)
+# Memory in GiB (2^30 bytes).
+CPUS = "cpus"
+GPUS = "gpus"
+MEMORY = "memory_gb"
 ROUNDING = 1e-6  # tolerance for sums of fractional cores
 
 Capacity = Mapping[str, float]  # a missing name counts as 0
@@ -57,7 +60,8 @@ class NodeRequirements:
         return self._hash
 
     def __reduce__(self) -> tuple[object, ...]:
-        return NodeRequirements, (self.amounts, self.selector)  # without the hash, which differs between processes
+        # Without the hash, which differs between processes.
+        return NodeRequirements, (self.amounts, self.selector)
 
     @cached_property
     def _hash(self) -> int:

@@ -9,15 +9,24 @@ from enum import StrEnum
 
 
 class JobState(StrEnum):
-    PENDING = "PENDING"  # waits for nodes
-    STARTING = "STARTING"  # has nodes, but no rank trains yet
-    RUNNING = "RUNNING"  # trains
-    RECOVERING = "RECOVERING"  # something failed, and training has not resumed yet
-    SUSPENDED = "SUSPENDED"  # saved and without nodes, until you resume it
-    CANCELLING = "CANCELLING"  # its ranks are being ended
-    SUCCEEDED = "SUCCEEDED"  # every rank exited with 0, and the conditions in `success` are met
-    FAILED = "FAILED"  # KeepStep gave up
-    CANCELLED = "CANCELLED"  # ended on request
+    PENDING = "PENDING"
+    """waits for nodes"""
+    STARTING = "STARTING"
+    """has nodes, but no rank trains yet"""
+    RUNNING = "RUNNING"
+    """trains"""
+    RECOVERING = "RECOVERING"
+    """something failed, and training has not resumed yet"""
+    SUSPENDED = "SUSPENDED"
+    """saved and without nodes, until you resume it"""
+    CANCELLING = "CANCELLING"
+    """its ranks are being ended"""
+    SUCCEEDED = "SUCCEEDED"
+    """every rank exited with 0, and the conditions in `success` are met"""
+    FAILED = "FAILED"
+    """KeepStep gave up"""
+    CANCELLED = "CANCELLED"
+    """ended on request"""
 
     @property
     def final(self) -> bool:
@@ -27,7 +36,8 @@ class JobState(StrEnum):
 FINAL = frozenset({JobState.SUCCEEDED, JobState.FAILED, JobState.CANCELLED})
 
 _S = JobState
-ACTIVE = (_S.RECOVERING, _S.RUNNING, _S.STARTING, _S.CANCELLING, _S.PENDING, _S.SUSPENDED)  # in the order of lists
+# In the order of lists.
+ACTIVE = (_S.RECOVERING, _S.RUNNING, _S.STARTING, _S.CANCELLING, _S.PENDING, _S.SUSPENDED)
 TRANSITIONS: dict[JobState, frozenset[JobState]] = {
     _S.PENDING: frozenset({_S.STARTING, _S.SUSPENDED, _S.CANCELLED, _S.FAILED}),
     _S.STARTING: frozenset({_S.RUNNING, _S.RECOVERING, _S.PENDING, _S.SUSPENDED, _S.CANCELLING, _S.SUCCEEDED, _S.FAILED}),

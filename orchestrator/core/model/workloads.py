@@ -15,9 +15,13 @@ from orchestrator.core.model.projects import DEFAULT_PROJECT, Project
 from orchestrator.core.model.resources import NodeRequirements
 
 QueueOrder = Literal["fifo", "least_run_time"]
-LEVELS_S = tuple(900.0 * 4**level for level in range(6))  # 15 minutes, 1 hour, 4 hours and so on (Gu et al., Tiresias, NSDI 2019)
-LATE_LEVEL = 3  # after half the longest wait, a job counts as if it had run less than 4 hours. Most then start before they are overdue
-CHEAP_SWITCH_S = 15.0  # a job with a longer switch gets a longer minimum run: by default, 20 times its switch
+# 15 minutes, 1 hour, 4 hours and so on (Gu et al., Tiresias, NSDI 2019).
+LEVELS_S = tuple(900.0 * 4**level for level in range(6))
+# After half the longest wait, a job counts as if it had run less than 4 hours. Most then start
+# before they are overdue.
+LATE_LEVEL = 3
+# A job with a longer switch gets a longer minimum run: by default, 20 times its switch.
+CHEAP_SWITCH_S = 15.0
 MOST_MIN_RUNS = 12.0  # so that the owner of a quota never waits longer than an hour, by default
 
 
@@ -38,7 +42,8 @@ class SchedulerConfig:
     min_run_s: float = 300.0
     max_wait_s: float = 240 * 3600.0
     projects: Mapping[str, Project] = field(default_factory=dict)
-    sets_run_s: Mapping[str, float] = field(default_factory=dict)  # the members of a set share one clock, or each would count as new
+    # The members of a set share one clock, or each would count as new.
+    sets_run_s: Mapping[str, float] = field(default_factory=dict)
 
     def project(self, name: str) -> Project:
         return self.projects.get(name) or Project(name)

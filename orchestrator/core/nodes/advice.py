@@ -137,7 +137,8 @@ def _reasons(record: NodeRecord) -> list[str]:
 
 def _explain_return(record: NodeRecord, busy: bool, now: float) -> tuple[str, str | None]:
     """Return how a cordoned node returns, and what the operator must do for that."""
-    name, faults = record.name, record.faults
+    name = record.name
+    faults = record.faults
     uncordon = f"To put it back in service, run {format_node_command('uncordon', name)}" if record.manual else ""
     returns = "" if record.manual else ", and takes it back if it passes"
     if record.automatic is None:
@@ -148,7 +149,8 @@ def _explain_return(record: NodeRecord, busy: bool, now: float) -> tuple[str, st
         return f"After the repair, KeepStep checks it under load{returns}", _text(faults[0].remedy, clear, uncordon)
     if record.pending_clear or (record.pending_check and record.pending_check.level is CheckLevel.LOAD):
         return f"KeepStep checks it under load {'when it has no jobs' if busy else 'now'}{returns}", _text(uncordon)
-    due, check = return_check_at(record), format_node_command("check", name)
+    due = return_check_at(record)
+    check = format_node_command("check", name)
     if count_returns(record, record.automatic.at) >= MAX_RETURNS:
         following = f"It fell sick again after {MAX_RETURNS} returns within a week, so it stays out for a day, unless a job needs it"
         return following, _text(f"Have it serviced, then run {check}", uncordon)

@@ -107,8 +107,10 @@ def name_closed_nodes(
     explained = dict(answers)
     alike: dict[tuple[int, int], WaitExplanation] = {}  # a long queue shares few answers
     for request in requests:
-        if isinstance(answer := answers.get(request.id), WaitExplanation):
-            if (key := (id(answer), id(request.shape))) not in alike:
+        answer = answers.get(request.id)
+        if isinstance(answer, WaitExplanation):
+            key = (id(answer), id(request.shape))
+            if key not in alike:
                 alike[key] = answer._replace(message=preface(request.need) + name_barred(request.project) + answer.message)
             explained[request.id] = alike[key]
     return explained

@@ -25,24 +25,34 @@ from workers.contract.health import CheckLevel, CheckResult, CheckStatus, Condit
 FRESH_S = 3600.0  # a pass counts as the check before each job that starts within this time
 JOBS_WAIT_S = 30.0  # for a quick check, at most
 RETRY_S = 60.0  # after a check that did not pass; doubles each time, up to FRESH_S
-PROBATION_S = 600.0  # a check may miss what made a node suspect, so it stays out this long; doubles with each recent return
-MAX_RETURNS, RETURNS_WINDOW_S = 5, 7 * DAY  # after so many, the node stays out for a day each time
-SHARED = frozenset({"storage"})  # checks that fail on healthy nodes too, when something that all nodes use is down
-DISTURBED = frozenset({"launch", "disk", "shared_memory", "gpu", "network"})  # checks that a job on the node can cause to fail
+# A check may miss what made a node suspect, so it stays out this long; doubles with each recent
+# return.
+PROBATION_S = 600.0
+# After so many, the node stays out for a day each time.
+MAX_RETURNS = 5
+RETURNS_WINDOW_S = 7 * DAY
+# Checks that fail on healthy nodes too, when something that all nodes use is down.
+SHARED = frozenset({"storage"})
+# Checks that a job on the node can cause to fail.
+DISTURBED = frozenset({"launch", "disk", "shared_memory", "gpu", "network"})
 
 
 def request_due_check(
     change: NodeChange, report: HealthReport | None, new_strikes: Sequence[NodeStrike], busy: bool, is_needed: bool
 ) -> None:
     """Ask for a check if one is due: before the node returns, after a failure, or before its next job. ``busy``: jobs hold the node."""
-    record, now = change.record, change.now
+    record = change.record
+    now = change.now
     if not record.reachable:
-        change.set(pending_check=None, pending_clear=None)  # a late clear would hide what the monitor finds when it rejoins
+        # A late clear would hide what the monitor finds when it rejoins.
+        change.set(pending_check=None, pending_clear=None)
     if busy and record.cordon is None and record.pending_check and record.pending_check.level is CheckLevel.LOAD:
-        change.set(pending_check=None)  # replacements wait for no check, and new jobs must not wait for their end
+        # Replacements wait for no check, and new jobs must not wait for their end.
+        change.set(pending_check=None)
     if not record.is_worker or record.pending_check or record.pending_clear or record.needs_repair:
         return
-    gpus, last = record.seen.gpus > 0, record.last_check
+    gpus = record.seen.gpus > 0
+    last = record.last_check
     if record.automatic is not None:
         if now >= return_check_at(record, is_needed) and not busy and report is not None and report.settled:
             change.set(pending_check=PendingCheck(CheckLevel.LOAD, now, network=True, jobs_wait=True))
@@ -110,7 +120,9 @@ def awaits_first_check(record: NodeRecord, now: float) -> bool:
 
 def finish_check(change: NodeChange, results: tuple[CheckResult, ...], busy: bool) -> None:
     """Apply the results of the pending check. ``busy``: jobs hold the node."""
-    before, now, asked = change.record, change.now, change.record.pending_check
+    before = change.record
+    now = change.now
+    asked = change.record.pending_check
     assert asked is not None
     check = FinishedCheck(asked.level, now, before.seen.id, results)
     launches_fail = any(strike.cause in LAUNCH_CAUSES for strike in before.strikes)
@@ -144,7 +156,8 @@ def _proves_fault(failed: CheckResult, record: NodeRecord, launches_fail: bool, 
 
 def _fail(change: NodeChange, result: CheckResult, proven: bool) -> None:
     """Record a failed check. Unless it is ``proven`` to be the node's fault, now or earlier, this only warns."""
-    kind, message = ServerCondition.CHECK_FAILED, f"It failed the {result.name} check: {result.message}"
+    kind = ServerCondition.CHECK_FAILED
+    message = f"It failed the {result.name} check: {result.message}"
     proven = proven or any((fault.type, fault.subject) == (kind, result.name) for fault in change.record.faults)
     action = HealthAction.CORDON if proven else HealthAction.WARN
     change.set_condition(kind, kind.condition(action, "Failed", message, "Repair what the check found.", change.now), result.name)
@@ -154,7 +167,8 @@ def _incomplete_condition(check: FinishedCheck) -> Condition | None:
     result = next((result for result in check.results if result.status is CheckStatus.UNKNOWN), None)
     if result is None:
         return None
-    message, remedy = f"Its {result.name} check has no result: {result.message}", "Look for a driver or a file system that hangs."
+    message = f"Its {result.name} check has no result: {result.message}"
+    remedy = "Look for a driver or a file system that hangs."
     return ServerCondition.CHECK_INCOMPLETE.condition(HealthAction.WARN, "NoResult", message, remedy, check.at)
 
 

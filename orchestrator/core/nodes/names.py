@@ -17,14 +17,16 @@ def is_valid_name(name: str) -> bool:
 
 def name_of_host(host: str) -> str | None:
     """Return the node name for a host name; None if it does not tell machines apart."""
-    if host.partition(".")[0].lower() in ("localhost", "(none)"):  # the kernel's default is "(none)"
+    # The kernel's default is "(none)".
+    if host.partition(".")[0].lower() in ("localhost", "(none)"):
         return None
     return _avoid_head(re.sub(r"[^A-Za-z0-9._-]+", "-", host).strip("._-")[:MAX_LENGTH]) or None
 
 
 def name_of_raylet(raw: Mapping[str, Any]) -> str:
     """Return the name for an entry of ``ray.nodes()``."""
-    given, address = str(raw["NodeName"]), str(raw["NodeManagerAddress"])
+    given = str(raw["NodeName"])
+    address = str(raw["NodeManagerAddress"])
     if "node:__internal_head__" in raw["Resources"] and not raw["Resources"].get("CPU"):
         return HEAD
     if given in ("", address):  # the default of `ray start` and of release 0.2

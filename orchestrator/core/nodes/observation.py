@@ -14,7 +14,8 @@ from workers.contract.names import short_id
 
 OLD_IDS = 3  # kept per node, because an incident may arrive after its node has restarted
 OVERLAP_S = 90.0  # with its default settings, Ray may list a dead node as alive for over a minute
-WITHDRAWN_S = 60.0  # after its deadline; until then, a new monitor may just not have seen the notice yet
+# After its deadline; until then, a new monitor may just not have seen the notice yet.
+WITHDRAWN_S = 60.0
 FORGET_S = DAY  # a lost node without a cordon is listed this long
 AWAY = (ServerCondition.UNREACHABLE, ServerCondition.SHUT_DOWN)
 
@@ -48,11 +49,13 @@ def _is_recorded(node: Node, record: NodeRecord | None) -> bool:
 
 def _see(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None:
     old = change.record
-    if len(listed) == 1 and listed[0] == old.seen and old.seen.id in old.ids:  # true for most nodes in most passes
+    # True for most nodes in most passes.
+    if len(listed) == 1 and listed[0] == old.seen and old.seen.id in old.ids:
         return
     living = {node.id: replace(node, stopped_ids=()) if node.stopped_ids else node for node in listed if node.state is NodeState.READY}
     before = _learn_shutdowns(change, listed) if old.ids and old.reachable else ()
-    if new_ids := [node.id for node in listed if node.id not in old.ids]:
+    new_ids = [node.id for node in listed if node.id not in old.ids]
+    if new_ids:
         ids = sorted((*old.ids, *new_ids), key=living.__contains__)
         change.set(ids=tuple(ids[-len(listed) - OLD_IDS :]))
     if any(worker.id in living for worker in before):
@@ -134,7 +137,8 @@ def _add_worker(change: NodeChange, node: Node) -> Node:
 
 
 def _miss_worker(change: NodeChange, gone: Node) -> None:
-    message, remedy = f"Its worker at {gone.address} left the cluster.", "Start that worker again, unless you removed it on purpose."
+    message = f"Its worker at {gone.address} left the cluster."
+    remedy = "Start that worker again, unless you removed it on purpose."
     lost = ServerCondition.UNREACHABLE.condition(HealthAction.WARN, "NodeLost", message, remedy, change.now)
     change.set_condition(ServerCondition.UNREACHABLE, lost, f"worker {short_id(gone.id)}")
     change.log(NodeReason.LOST, f"only its worker at {gone.address} left the cluster")

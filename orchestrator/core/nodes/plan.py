@@ -47,11 +47,14 @@ class NodePlanInput:
     alarms: ClusterAlarms = field(default_factory=ClusterAlarms)
     busy: Collection[str] = ()  # Ray ids of the nodes that jobs hold
     reports: Mapping[str, HealthReport] = field(default_factory=dict)
-    incidents: Sequence[tuple[int, Incident]] = ()  # recent ones that blame a node, with their ids, oldest first
-    checked: Mapping[str, tuple[CheckResult, ...]] = field(default_factory=dict)  # results of pending checks
+    # Recent ones that blame a node, with their ids, oldest first.
+    incidents: Sequence[tuple[int, Incident]] = ()
+    # Results of pending checks.
+    checked: Mapping[str, tuple[CheckResult, ...]] = field(default_factory=dict)
     cleared: Collection[str] = ()  # nodes whose pending clear is done
     bundles: Mapping[str, str | None] = field(default_factory=dict)  # by job id
-    submitters: Mapping[str, JobSubmitter] = field(default_factory=dict)  # by job id, for the jobs of ``incidents``
+    # By job id, for the jobs of ``incidents``.
+    submitters: Mapping[str, JobSubmitter] = field(default_factory=dict)
     jobs: Sequence[Job] = ()
     proofs: Mapping[str, StorageProof] = field(default_factory=dict)  # by Ray id
 
@@ -80,10 +83,12 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
     blamed: dict[str | None, list[tuple[int, Incident]]] = {}
     for number, incident in world.incidents:
         blamed.setdefault(names.get(incident.blamed_node or ""), []).append((number, incident))
-    strikes, busy = {}, {names.get(node_id) for node_id in world.busy}
+    strikes = {}
+    busy = {names.get(node_id) for node_id in world.busy}
     moves = [(job, result) for job in world.jobs for result in job.turn.node_history.results if result.has_helped]
     for job, result in sorted(moves, key=lambda move: move[1].at):
-        if left := names.get(result.node_id):
+        left = names.get(result.node_id)
+        if left:
             suspects.add_move_strike(changes[left], job, result, left in busy)
     for name, change in changes.items():
         if name in world.reports:
@@ -114,7 +119,8 @@ def _cordon_all(changes: Collection[NodeChange], alarms: ClusterAlarms, needed: 
     tripped = alarms.breaker_since is not None
     for change in workers:
         was_open = change.record.takes_jobs
-        is_needed, cordon = change.record.name in needed, change.record.automatic
+        is_needed = change.record.name in needed
+        cordon = change.record.automatic
         suspects.judge_node(change, excused, open_nodes - was_open, is_needed)
         if is_needed and cordon is not None and cordon.is_precaution and not change.record.faults:
             _lift_precaution(change)
@@ -122,7 +128,8 @@ def _cordon_all(changes: Collection[NodeChange], alarms: ClusterAlarms, needed: 
             _cordon(change, may_drain=not tripped or change.record.automatic.wish is Wish.DRAINING)
         elif change.record.reachable and change.record.faults and not tripped:
             _cordon(change, may_drain=True)
-            open_nodes, recent = open_nodes - was_open, recent + 1
+            open_nodes = open_nodes - was_open
+            recent = recent + 1
             tripped = size >= BREAKER_MIN_NODES and 2 * recent >= size
     return tripped
 
@@ -143,7 +150,8 @@ def _counts_for_breaker(record: NodeRecord, alarms: ClusterAlarms, now: float) -
 
 def _cordon(change: NodeChange, may_drain: bool) -> None:
     """Make KeepStep's cordon match the worst fault. When all faults have ended, jobs may stay, but the cordon lasts until a check."""
-    old, faults = change.record.automatic, change.record.faults
+    old = change.record.automatic
+    faults = change.record.faults
     wish = WISH_OF[faults[0].action] if faults and may_drain else Wish.CORDONED
     is_precaution = all(fault.type == ServerCondition.FLAPPING for fault in faults) and (old is None or old.is_precaution)
     if old is None or (old.wish, wish) == (Wish.CORDONED, Wish.DRAINING):

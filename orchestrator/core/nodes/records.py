@@ -154,7 +154,8 @@ class NodeRecord:
     uncordoned_at: float | None = None
     reported: tuple[Condition, ...] = ()  # by its monitor
     found: tuple[Condition, ...] = ()  # by the server
-    ignored: tuple[tuple[str, str], ...] = ()  # type and subject of conditions that a person overruled, until they end
+    # Type and subject of conditions that a person overruled, until they end.
+    ignored: tuple[tuple[str, str], ...] = ()
     monitor_memory: str = ""
     strikes: tuple[NodeStrike, ...] = ()
     incidents_seen: int = 0  # id of the newest incident that gave a strike
@@ -165,7 +166,8 @@ class NodeRecord:
     pending_clear: PendingClear | None = None
     last_check: FinishedCheck | None = None
     checks_since_pass: int = 0  # checks in a row that it did not pass
-    storage_tried: tuple[str, ...] = ()  # ids of its workers whose first proof of the storage has ended
+    # Ids of its workers whose first proof of the storage has ended.
+    storage_tried: tuple[str, ...] = ()
     unavailable_checks: tuple[str, ...] = ()  # see ``HealthReport``
 
     @property
@@ -256,7 +258,8 @@ class NodeChange:
 
     def __init__(self, record: NodeRecord, now: float, actor: str = KEEPSTEP) -> None:
         self.before = self.record = record
-        self.now, self.actor = now, actor
+        self.now = now
+        self.actor = actor
         self.events: list[NodeEventRecord] = []
         self.former: tuple[NodeRecord, ...] = ()  # records under other names that this one replaces
 
@@ -273,7 +276,8 @@ class NodeChange:
 
     def set_condition(self, kind: ServerCondition, condition: Condition | None, subject: str = "") -> None:
         """Begin, update or (None) end one of the server's conditions. An update keeps its start."""
-        found, key = {(c.type, c.subject): c for c in self.record.found}, (kind.value, subject)
+        found = {(c.type, c.subject): c for c in self.record.found}
+        key = (kind.value, subject)
         if condition is not None:
             found[key] = replace(condition, subject=subject, since=found.get(key, condition).since)
         elif found.pop(key, None) is None:

@@ -58,14 +58,16 @@ def apply_proofs(change: NodeChange, proofs: Mapping[str, StorageProof]) -> None
 
 
 def _begin_lack(change: NodeChange, proof: StorageProof) -> None:
-    kind, record = ServerCondition.STORAGE_NOT_SHARED, change.record
+    kind = ServerCondition.STORAGE_NOT_SHARED
+    record = change.record
     if not record.lacks_storage:
         change.log(NodeReason.CONDITION_BEGAN, f"{kind}: {proof.message}")
         kept = (strike for strike in record.strikes if strike.cause not in STORAGE_CAUSES or change.now - strike.at > NOTICED_WITHIN_S)
         change.set(strikes=tuple(kept))
     change.set_condition(kind, kind.condition(HealthAction.WARN, kind.value, proof.message, proof.remedy, change.now))
     change.set_condition(ServerCondition.STORAGE_UNVERIFIED, None)
-    change.set_condition(ServerCondition.CHECK_FAILED, None, "storage")  # it says the same, and would outlast the repair
+    # It says the same, and would outlast the repair.
+    change.set_condition(ServerCondition.CHECK_FAILED, None, "storage")
 
 
 def _end_lack(change: NodeChange) -> None:

@@ -29,21 +29,30 @@ SUSPECT_AT_ONCE = {  # by cause, the message
 HALF_LIFE_S = 3 * DAY
 STRIKE_LIFE_S = 7 * DAY
 SUSPECT_SCORE = 1 + 0.5 ** (DAY / HALF_LIFE_S)  # two jobs within a day
-FAILED_LAUNCHES = 3  # attempts within a day. A job keeps getting the only free node, and fails after its fourth attempt
+# Attempts within a day. A job keeps getting the only free node, and fails after its fourth attempt.
+FAILED_LAUNCHES = 3
 SAME_OUTAGE_S = 60.0
 HOUR = 3600.0
 MAX_STRIKES = 50  # kept per node
-FLAPS, FLAP_WINDOW_S = 3, 600.0
-# A cordon on suspicion must leave this many nodes. A node that cannot start jobs is worth less than one that sometimes fails them.
-KEEP_NODES, KEEP_NODES_AFTER_LAUNCHES = 2, 1
-QUEUE_WITNESSES, QUEUE_WINDOW_S = 3, 600.0  # if so many cannot start jobs, the queue is better off waiting, even for the last node
-BARRED_S = HOUR  # after its last failed launch on a suspect node, a project waits this long for other nodes
+FLAPS = 3
+FLAP_WINDOW_S = 600.0
+# A cordon on suspicion must leave this many nodes. A node that cannot start jobs is worth less than
+# one that sometimes fails them.
+KEEP_NODES = 2
+KEEP_NODES_AFTER_LAUNCHES = 1
+# If so many cannot start jobs, the queue is better off waiting, even for the last node.
+QUEUE_WITNESSES = 3
+QUEUE_WINDOW_S = 600.0
+# After its last failed launch on a suspect node, a project waits this long for other nodes.
+BARRED_S = HOUR
 
 
 def gives_strike(incident: Incident) -> bool:
     """Return whether the node may be at fault. It is not for drills, errors of the job, and kills by a person or another program."""
-    signal = incident.signal or max(0, (incident.exit_code or 0) - 128)  # a shell exits with 128 + n after signal n
-    plausible = incident.cause in CAUSES or (signal > 0 and incident.cause != "network")  # either end of a link may be at fault
+    # A shell exits with 128 + n after signal n.
+    signal = incident.signal or max(0, (incident.exit_code or 0) - 128)
+    # Either end of a link may be at fault.
+    plausible = incident.cause in CAUSES or (signal > 0 and incident.cause != "network")
     return plausible and incident.kind is FailureClass.INFRASTRUCTURE and incident.drill is None and signal not in KILLS
 
 
@@ -51,7 +60,8 @@ def add_strikes(
     change: NodeChange, incidents: Iterable[tuple[int, Incident]], bundles: Mapping[str, str | None], submitters: Mapping[str, JobSubmitter]
 ) -> list[NodeStrike]:
     """Count the ``incidents`` that blame this node, each with its id, and drop old strikes. Return the new strikes."""
-    new, now = [], change.now
+    new = []
+    now = change.now
     for number, incident in incidents:
         if number <= change.record.incidents_seen or not gives_strike(incident):
             continue
@@ -60,7 +70,8 @@ def add_strikes(
             program = bundles.get(incident.job_id) or incident.job_id
             submitter = submitters.get(incident.job_id)
             new.append(NodeStrike(min(incident.at, now), incident.job_id, incident.attempt, incident.cause, program, submitter))
-            change.log(NodeReason.STRIKE, f"{incident.job_id} failed here ({incident.cause})")  # all users read this, so no error text
+            # All users read this, so no error text.
+            change.log(NodeReason.STRIKE, f"{incident.job_id} failed here ({incident.cause})")
     strikes = tuple(strike for strike in (*change.record.strikes, *new) if now - strike.at < STRIKE_LIFE_S)
     change.set(strikes=strikes[-MAX_STRIKES:], losses=tuple(at for at in change.record.losses if now - at < FLAP_WINDOW_S))
     return new
@@ -134,11 +145,16 @@ def _detect_suspect(strikes: Sequence[NodeStrike], others: int, now: float) -> C
     attempts = {(strike.job_id, strike.attempt) for strike in launches if now - strike.at < DAY}
     strong = [strike for strike in strikes if strike.cause in SUSPECT_AT_ONCE and now - strike.at < HALF_LIFE_S]
     if score_strikes(launches, now) >= SUSPECT_SCORE or len(attempts) >= FAILED_LAUNCHES:
-        strikes, keep, reason, what = launches, KEEP_NODES_AFTER_LAUNCHES, "FailedLaunches", "could not start"
+        strikes = launches
+        keep = KEEP_NODES_AFTER_LAUNCHES
+        reason = "FailedLaunches"
+        what = "could not start"
         if count_witnesses(s for s in launches if s.cause == "cannot_start" and now - s.at < QUEUE_WINDOW_S) >= QUEUE_WITNESSES:
             keep = 0
     elif score_strikes(strikes, now) >= SUSPECT_SCORE:
-        keep, reason, what = KEEP_NODES, "FailedJobs", "failed"
+        keep = KEEP_NODES
+        reason = "FailedJobs"
+        what = "failed"
     elif strong:
         return _suspect_at_once(strong[-1], now)
     else:
@@ -153,13 +169,15 @@ def _detect_suspect(strikes: Sequence[NodeStrike], others: int, now: float) -> C
 
 def _suspect_at_once(strike: NodeStrike, now: float) -> Condition:
     """It only warns, because one job can stage all of this."""
-    job_id, message = strike.job_id, SUSPECT_AT_ONCE[strike.cause]
+    job_id = strike.job_id
+    message = SUSPECT_AT_ONCE[strike.cause]
     remedy = f"Find the cause with `keepstep events {job_id}` and repair it."
     return ServerCondition.SUSPECT.condition(HealthAction.WARN, "FailedJobs", message, remedy, now, f"{job_id} ({strike.cause})")
 
 
 def _detect_flapping(record: NodeRecord, others: int, now: float) -> Condition | None:
-    # Ray misses short outages, and every job on the node reports the same one. So the witness that saw the most counts.
+    # Ray misses short outages, and every job on the node reports the same one. So the witness that
+    # saw the most counts.
     reported = [strike for strike in record.strikes if strike.cause == "node_lost" and now - strike.at < FLAP_WINDOW_S]
     by_job = Counter(strike.job_id for strike in reported)
     losses = max([len(record.losses), *by_job.values()])

@@ -10,7 +10,9 @@ from dataclasses import dataclass, replace
 
 from orchestrator.core.notifications.messages import NoticeEvent, Notification
 
-GATHER_S, MAX_GATHER_S = 30.0, 300.0  # after the newest notice of a topic; after its oldest
+# After the newest notice of a topic; after its oldest.
+GATHER_S = 30.0
+MAX_GATHER_S = 300.0
 BETWEEN_S = 1800.0  # two messages of one topic
 EPISODE_S = 6 * 3600.0  # after this, a repeat is news again
 MAX_NAMED = 20
@@ -40,7 +42,8 @@ def plan_digests(
     """Return what to send now, and the repeats to delete. ``heard``: when the target last got each topic and episode."""
     episodes = set(keep_recent_episodes(heard, now))
     batches: dict[str | int, list[Notification]] = {}
-    repeats, run = [], 0
+    repeats = []
+    run = 0
     for index, notice in enumerate(waiting):
         if notice.event not in CORDONS or notice.event != waiting[run].event:
             run = index

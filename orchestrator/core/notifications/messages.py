@@ -105,16 +105,20 @@ def build_job_notifications(step: JobUpdate) -> list[Notification]:
 
     reports = "is being suspended. It reports" if job.is_paused_by_verification else "reports"
     newest = {event.reason: event for event in step.events}
-    if job.backlog.overdue_since is None:  # a sweep that ends takes over the warnings of its best member
+    # A sweep that ends takes over the warnings of its best member.
+    if job.backlog.overdue_since is None:
         newest.pop(NoticeEvent.SAVING_OVERDUE, None)
     for kind, advice in ADVICE.items():
-        if event := newest.get(kind):
-            quote = json.dumps(cut_text(event.message, QUOTED), ensure_ascii=False)  # so that the text cannot end its quote or its line
+        event = newest.get(kind)
+        if event:
+            # So that the text cannot end its quote or its line.
+            quote = json.dumps(cut_text(event.message, QUOTED), ensure_ascii=False)
             add(event.at, kind, f"Job {job.name} {reports}: {quote}. See `keepstep events {job.id}`. {advice}.")
     for event in filter(is_long_pause, step.events):
         advice = f"It continues by itself once the cause is gone. If `keepstep get {job.id}` still shows a fault, you must repair that."
         add(event.at, NoticeEvent.LONG_PAUSE, f"Job {job.name} is not training. {event.message}. {advice}")
-    subject, command = f"{job.kind.capitalize()} {job.name}", "report" if job.set_state else "get"
+    subject = f"{job.kind.capitalize()} {job.name}"
+    command = "report" if job.set_state else "get"
     for event in [event for event in step.events if event.reason == job.reason][-1:]:
         if job.state is JobState.FAILED:
             add(event.at, NoticeEvent.JOB_FAILED, f"{subject} failed with the reason {job.reason}. See `keepstep get {job.id}`.")
@@ -136,7 +140,8 @@ def _episode(step: JobUpdate, event: NoticeEvent) -> str | None:
     if event not in ADVICE:
         return None
     restarts = any(each.reason == EventReason.FAILURE for each in step.events)
-    if restarts and event in (NoticeEvent.DIVERGED, NoticeEvent.REPLICAS_DIFFER):  # the owner must still hear if that has not helped
+    # The owner must still hear if that has not helped.
+    if restarts and event in (NoticeEvent.DIVERGED, NoticeEvent.REPLICAS_DIFFER):
         return f"{job.id} {event} rollback"
     return f"{job.id} {event} {job.paused_attempt}"
 

@@ -10,14 +10,16 @@ from orchestrator.core.access.permissions import ALL_PROJECTS
 from orchestrator.core.notifications.digests import keep_recent_episodes
 from orchestrator.core.notifications.messages import NoticeEvent, Notification
 
-FIRST_RETRY_S, LONGEST_RETRY_S = 4.0, 300.0
+FIRST_RETRY_S = 4.0
+LONGEST_RETRY_S = 300.0
 GIVE_UP_S = 86400.0
 MAX_TARGETS = 200
 MAX_URL = 2000  # characters
 
 WEBHOOKS = ("https", "http")
 MAIL = ("mailtos", "mailto")
-# We list what is allowed, because Apprise also has schemes that act on the server's machine: dbus, syslog, macosx and more.
+# We list what is allowed, because Apprise also has schemes that act on the server's machine: dbus,
+# syslog, macosx and more.
 CHATS = (
     "slack",
     "discord",
@@ -34,7 +36,8 @@ CHATS = (
     "ntfys",
     "ntfy",
 )
-# The same for its options: template, attach, pgppub and others read a local file, and could send the server's token away.
+# The same for its options: template, attach, pgppub and others read a local file, and could send
+# the server's token away.
 OPTIONS = (
     "to",
     "cc",
@@ -88,7 +91,8 @@ class DeliveryHealth:
     error: str = ""  # of the last failure; it stays after a success
     failures: int = 0  # in a row
     dropped: int = 0  # notices that the target never got
-    heard: dict[str, float] = field(default_factory=dict)  # when it last got each recent topic and episode; see ``digests``
+    # When it last got each recent topic and episode; see ``digests``.
+    heard: dict[str, float] = field(default_factory=dict)
 
     @property
     def retry_at(self) -> float | None:

@@ -33,11 +33,14 @@ AGENT_GB = 0.1  # for the holder's process
 STEPS_HELD = 2  # each may be as large as the job's own memory
 FULL_PERCENT = 85.0  # no new copy fills a node's memory beyond this
 MOST_COPIES = 16  # on one node; each takes a process and a share of the network
-MOST_FAILED = 3  # nodes that a job shuns as holders; then the cause is probably its own, and each try costs it snapshots
+# Nodes that a job shuns as holders; then the cause is probably its own, and each try costs it
+# snapshots.
+MOST_FAILED = 3
 MOST_WITHDRAWN = 8  # earlier holders that a job remembers
 MOST_SEARCHES = 100  # in one pass
 # A node with such a drawback counts as if it had so many more copies.
-SAME_RACK, CANNOT_TAKE_OVER = 8, 4
+SAME_RACK = 8
+CANNOT_TAKE_OVER = 4
 
 
 @dataclass(slots=True)
@@ -87,13 +90,15 @@ def assign_holders(
     spare_gb = _count_unreserved(steps, world, placed)
     held = defaultdict(list)
     for copy in copies:
-        if why := _find_fault(copy, nodes, world):
+        why = _find_fault(copy, nodes, world)
+        if why:
             copy.leave(why)
         elif copy.site.holder:
             held[copy.site.holder.node_id].append(copy)
     for node_id in held.keys() & nodes.keys():
         spare_gb[node_id] = _give_way(held[node_id], spare_gb[node_id], placed)
-    if seeking := [copy for copy in copies if not copy.site.holder and copy.site.memory_gb and copy.trains]:
+    seeking = [copy for copy in copies if not copy.site.holder and copy.site.memory_gb and copy.trains]
+    if seeking:
         candidates = _HolderCandidates(world, copies, spare_gb)
         for copy in _take_turns(seeking, now):
             candidates.appoint(copy)
@@ -102,17 +107,20 @@ def assign_holders(
 
 def _find_copy(job: Job, attempt: Attempt, world: ClusterView) -> _CopyAssignment | None:
     """Return the copy that a job has or wants, with the news of its report. A size of 0 means that it no longer wants one."""
-    report, site = node_report(job, attempt, world), job.copy_site
+    report = node_report(job, attempt, world)
+    site = job.copy_site
     if attempt.state is AttemptState.ENDED or not (site or (report and report.copy_bytes)):
         return None
     copy = _CopyAssignment(job, attempt, report, site or CopySite(attempt.number, 0.0))
-    if (last_state_on := _find_last_state(attempt, copy.site, world)) != copy.site.last_state_on:
+    last_state_on = _find_last_state(attempt, copy.site, world)
+    if last_state_on != copy.site.last_state_on:
         copy.site = replace(copy.site, last_state_on=last_state_on)
     if report is None or not copy.trains:
         return copy if site else None
     if copy.site.withdrawn and job.has_copy:
         copy.site = replace(copy.site, withdrawn=())
-    memory_gb = math.ceil(10 * (report.copy_bytes / 2**30 + AGENT_GB)) / 10  # rounded, so that it seldom changes
+    # Rounded, so that it seldom changes.
+    memory_gb = math.ceil(10 * (report.copy_bytes / 2**30 + AGENT_GB)) / 10
     is_acknowledged = copy.site.holder is not None and report.copy_holder == copy.site.holder
     if not report.copy_bytes:
         copy.site = CopySite(attempt.number, 0.0)
@@ -145,7 +153,8 @@ def _count_unreserved(steps: Mapping[str, JobUpdate], world: ClusterView, placed
 
 def _find_fault(copy: _CopyAssignment, nodes: Mapping[str, Node], world: ClusterView) -> str | None:
     """Return why the holder's node can no longer keep the copy."""
-    holder, report = copy.site.holder, copy.report
+    holder = copy.site.holder
+    report = copy.report
     if holder is None or report is None:
         return None
     node = nodes.get(holder.node_id)
@@ -164,13 +173,15 @@ def _find_fault(copy: _CopyAssignment, nodes: Mapping[str, Node], world: Cluster
 
 def _give_way(copies: Sequence[_CopyAssignment], spare_gb: float, placed: Mapping[str, Sequence[str]]) -> float:
     """Withdraw those of one node's copies that no longer fit, and return the GiB that are left. Large ones go first, last states last."""
-    if (left_gb := spare_gb - sum(copy.site.memory_gb for copy in copies)) >= 0:
+    left_gb = spare_gb - sum(copy.site.memory_gb for copy in copies)
+    if left_gb >= 0:
         return left_gb
     for copy in sorted(copies, key=lambda one: (one.report is not None, not one.is_last_state, one.site.memory_gb, one.job.id)):
         assert copy.site.holder is not None
         needed_gb = copy.site.memory_gb
         if copy.site.holder.node_id in (*(place.node_id for place in copy.attempt.nodes), *placed.get(copy.job.id, ())):
-            needed_gb = max(0.0, needed_gb - copy.attempt.memory_gb) if copy.trains else 0.0  # the job's own spare or replacement
+            # The job's own spare or replacement.
+            needed_gb = max(0.0, needed_gb - copy.attempt.memory_gb) if copy.trains else 0.0
         if needed_gb <= spare_gb + ROUNDING or copy.report is None:
             spare_gb = max(0.0, spare_gb - needed_gb)
         else:
@@ -193,12 +204,14 @@ class _HolderCandidates:
         usable = {node.id: node for node in world.nodes or () if not node.outdated and node.deadline is None}
         self._world = world
         self._addresses = {node.id: node.address for node in world.nodes or ()}
-        self._pool = NodePool(list_node_capacities(usable.values(), (), {}))  # Ray's view of the free room is enough for a preference
+        # Ray's view of the free room is enough for a preference.
+        self._pool = NodePool(list_node_capacities(usable.values(), (), {}))
         nodes = [usable[room.id] for room in self._pool.nodes]
         counts = Counter(copy.site.holder.node_id for copy in copies if copy.site.holder)
         unused_gb = {node.id: node.memory_gb * (FULL_PERCENT - world.memory_percent.get(node.name, 0.0)) / 100 for node in nodes}
         for copy in copies:
-            if copy.site.holder and copy.site.holder.node_id in unused_gb and not copy.job.has_copy:  # the monitor cannot see it yet
+            # The monitor cannot see it yet.
+            if copy.site.holder and copy.site.holder.node_id in unused_gb and not copy.job.has_copy:
                 unused_gb[copy.site.holder.node_id] -= copy.site.memory_gb
         self._checked = ~self._pool.mask(world.in_check)
         self._machines = np.array([node.name for node in nodes], str)
@@ -225,7 +238,9 @@ class _HolderCandidates:
         """Return the column of the best node. Labels may say where a job's data can go, but a copy needs no GPU of any type."""
         if copy.report is None or len(copy.lineup) != 1 or not self._pool.nodes:
             return CopyObstacle.NO_NODE
-        pool, own, need = self._pool, copy.lineup[0], node_requirements(copy.job.spec.resources)
+        pool = self._pool
+        own = copy.lineup[0]
+        need = node_requirements(copy.job.spec.resources)
         barred = copy.report.shunned.union(self._world.barred.get(copy.job.project, ()))
         allowed = (
             pool.nodes_with_capacity(NodeRequirements((), NodeSelector(labels=need.selector.labels)), barred)
@@ -257,7 +272,8 @@ def _record(step: JobUpdate, copy: _CopyAssignment, now: float) -> JobUpdate:
 
 def _describe_change(copy: _CopyAssignment) -> str | None:
     """The first holder is routine, and so is the lack of one on a single machine."""
-    holder, before = copy.site.holder, copy.job.copy_site
+    holder = copy.site.holder
+    before = copy.job.copy_site
     if not copy.why_left:
         return f"node {holder.label} gets a copy of the job's newest snapshot" if holder and before and not before.holder else None
     if holder:

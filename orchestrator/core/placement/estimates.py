@@ -16,7 +16,9 @@ from orchestrator.core.scheduling.pool import NodePool
 
 HORIZON_S = 10 * 365 * 86400.0  # a later end means that success.steps is not meant to be reached
 QUEUE_DEPTH = 100  # jobs further back get no estimate
-DRIFT, DRIFT_S = 0.1, 5.0  # a saved estimate stays until it is off by this share of the wait, and by this many seconds
+# A saved estimate stays until it is off by this share of the wait, and by this many seconds.
+DRIFT = 0.1
+DRIFT_S = 5.0
 
 
 @dataclass(frozen=True, order=True)
@@ -55,7 +57,8 @@ def estimated_start(job: Job, now: float) -> float | None:
 
 def estimate_starts(queue: Iterable[Job], running: Iterable[tuple[Job, Attempt]], pool: NodePool, now: float) -> dict[str, float]:
     """Return by id when the jobs of ``queue`` will start. ``running``: the jobs that will keep their nodes. ``pool``: an outlook."""
-    vacancies, starts = _vacancies(running, now), dict[str, float]()
+    vacancies = _vacancies(running, now)
+    starts = dict[str, float]()
     queue = list(queue) if vacancies else []
     for on_gpus in (True, False) if queue else ():  # the two kinds rarely wait for each other
         first = list(islice((job for job in queue if bool(job.spec.resources.gpus_per_node) is on_gpus), QUEUE_DEPTH))
@@ -79,7 +82,8 @@ def _group_competing_jobs(queue: list[Job], pool: NodePool) -> list[tuple[set[st
         alike.setdefault((node_requirements(job.spec.resources), job.spec.resources.nodes), []).append(job)
     found: list[tuple[set[str], list[Job]]] = []
     for (need, count), jobs in alike.items():
-        nodes, apart = pool.usable(need, count), []
+        nodes = pool.usable(need, count)
+        apart = []
         for other_nodes, other_jobs in found:
             if nodes.isdisjoint(other_nodes):
                 apart.append((other_nodes, other_jobs))
@@ -92,7 +96,8 @@ def _group_competing_jobs(queue: list[Job], pool: NodePool) -> list[tuple[set[st
 
 def _simulate_queue(queue: list[Job], pool: NodePool, vacancies: list[_ExpectedVacancy], now: float) -> dict[str, float]:
     """Play the queue forward. A job whose end is unknown keeps its nodes, so the first job that needs them ends the estimates."""
-    at, starts = now, dict[str, float]()
+    at = now
+    starts = dict[str, float]()
     for job in queue:
         need = node_requirements(job.spec.resources)
         while (nodes := pool.take(need, job.spec.resources.nodes, (), job.spec.resources.spare_nodes)) is None:
@@ -102,7 +107,8 @@ def _simulate_queue(queue: list[Job], pool: NodePool, vacancies: list[_ExpectedV
             pool.give_back((vacancy.need, node) for node in vacancy.nodes)
             at = max(at, vacancy.at)
         starts[job.id] = stabilize_estimate(job, at, now)
-        if (end := _end_if_started(job, at)) is not None:
+        end = _end_if_started(job, at)
+        if end is not None:
             heapq.heappush(vacancies, _ExpectedVacancy(end, need, nodes))
     return starts
 

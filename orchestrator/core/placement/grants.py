@@ -26,7 +26,8 @@ from workers.contract.messages import Grant, NodeReport, Vacate
 
 MOVE_S = 300.0  # a victim that has neither moved nor shrunk by then saves and waits instead
 DEADLINE_MARGIN_S = 10.0  # besides two saves and three steps
-HOPELESS_S = 150.0  # this close to a deadline, a job does not wait for a replacement that is not even granted
+# This close to a deadline, a job does not wait for a replacement that is not even granted.
+HOPELESS_S = 150.0
 
 
 def grant_nodes(
@@ -35,11 +36,14 @@ def grant_nodes(
     """Return by job id the steps of running jobs that get new nodes, a claim, or actions that tell their coordinators."""
     if world.nodes is None:
         return {}
-    nodes, evictions, granted = {node.id: node for node in world.nodes}, _find_due_evictions(decided, now), dict[str, JobUpdate]()
+    nodes = {node.id: node for node in world.nodes}
+    evictions = _find_due_evictions(decided, now)
+    granted = dict[str, JobUpdate]()
     closing = {node.id for node in world.nodes if node.wish is not Wish.SCHEDULABLE or node.deadline is not None}.union(world.sick)
     scheduled = {*decided.claims, *(decided.schedule.placed if decided.schedule else ())}
     for job_id, before in steps.items():
-        if (report := node_report(before.job, before.attempt, world)) is None:
+        report = node_report(before.job, before.attempt, world)
+        if report is None:
             continue
         step = before
         if job_id in scheduled or before.job.turn.claim is not None:
@@ -49,7 +53,8 @@ def grant_nodes(
         if not held and job_id not in evictions and _is_undisturbed(step.job, step.attempt, report, closing):
             continue
         grant = _grant(step.attempt, report, nodes, world.sick)
-        copy_holder = site.holder if (site := step.job.copy_site) else None
+        site = step.job.copy_site
+        copy_holder = site.holder if site else None
         grant = replace(grant, unwanted=find_unwanted_node(step.job, step.attempt, now), copy_holder=copy_holder)
         if job_id in evictions:
             grant = _apply_eviction(grant, step.attempt, *evictions[job_id], now)
@@ -83,7 +88,8 @@ def _with_claim(step: JobUpdate, decided: QueueDecision, now: float) -> JobUpdat
 
 
 def _with_nodes(step: JobUpdate, decided: QueueDecision, now: float) -> JobUpdate:
-    job, attempt = step.job, step.attempt
+    job = step.job
+    attempt = step.attempt
     if decided.schedule is None or attempt is None or job.id not in decided.schedule.placed:
         return step
     new = decided.schedule.pool.places(decided.schedule.placed[job.id], job.spec.resources.nodes + attempt.nodes_added)

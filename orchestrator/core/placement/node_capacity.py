@@ -30,7 +30,8 @@ def list_node_capacities(
             reserved.setdefault(place.node_id, []).append((attempt, in_ray))
     found = []
     for node in sorted(nodes, key=lambda n: n.id):
-        if node.state is not NodeState.READY or node.wish is not Wish.SCHEDULABLE or node.cpus <= 0:  # a head may have no cores
+        # A head may have no cores.
+        if node.state is not NodeState.READY or node.wish is not Wish.SCHEDULABLE or node.cpus <= 0:
             continue
         free = _free_capacity(node, reserved.get(node.id, ()))
         found.append(NodeCapacity(node.id, make_capacity(node.cpus, node.gpus, node.memory_gb), free, node.name, node.labels))

@@ -45,14 +45,16 @@ class QueueDecision:
 def decide_queue(world: ClusterView, waiting: Iterable[Job], now: float, resting: RestingJobs | None = None) -> QueueDecision:
     """Decide about the ``waiting`` jobs, the ``resting`` ones in the queue, and the running jobs of ``world`` that want more nodes."""
     resting = resting or RestingJobs()
-    orphaned = {job_id for job_id, _ in world.orphaned_groups}  # a job must not get a second group while a stray one exists
+    # A job must not get a second group while a stray one exists.
+    orphaned = {job_id for job_id, _ in world.orphaned_groups}
     queue = [job for job in waiting if job.id not in orphaned]
     jobs = resting.jobs | {job.id: job for job in (*world.jobs, *queue)}
     answers: QueueResponses = {
         job.id: WaitExplanation(Reason.SECRETS_LOCKED, world.locked[job.id]) for job in queue if job.id in world.locked
     }
     pending = dict(resting.requests)
-    if any(node.outdated for node in world.nodes or ()):  # running jobs still get nodes, because these have their version
+    # Running jobs still get nodes, because these have their version.
+    if any(node.outdated for node in world.nodes or ()):
         answers |= dict.fromkeys((*pending, *(job.id for job in queue)), WaitExplanation(Reason.WAITING_FOR_NODES, OUTDATED))
         pending = {}
     queue = [job for job in queue if job.id not in answers]

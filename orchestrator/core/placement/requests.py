@@ -24,7 +24,8 @@ NodesById = Mapping[str, Node]  # by id
 
 def build_waiting_request(job: Job, attempt: Attempt | None, rules: SchedulerConfig, now: float) -> PlacementRequest:
     """Return the request of a PENDING job. ``attempt``: its last."""
-    resources, waited_s = job.spec.resources, job.waits.queued_s + max(0.0, now - waiting_since(job, attempt))
+    resources = job.spec.resources
+    waited_s = job.waits.queued_s + max(0.0, now - waiting_since(job, attempt))
     return PlacementRequest(
         **_standing(job, rules, waited_s, now),
         need=node_requirements(resources),
@@ -46,7 +47,8 @@ def standing_changes_at(job: Job, attempt: Attempt | None, rules: SchedulerConfi
 
 def min_nodes_to_start(job: Job) -> int:
     """A job starts small unless its script, or a checkpoint that we know nothing about, may need all nodes."""
-    resources, elastic = job.spec.resources, job.turn.elastic
+    resources = job.spec.resources
+    elastic = job.turn.elastic
     return resources.min_nodes if resources.min_nodes and (job.stored_step is None if elastic is None else elastic) else resources.nodes
 
 
@@ -80,15 +82,19 @@ def unacknowledged_nodes(attempt: Attempt, report: NodeReport) -> tuple[NodePlac
 
 def build_running_request(job: Job, attempt: Attempt, world: ClusterView, nodes: NodesById, now: float) -> PlacementRequest | None:
     """Return the request of a job that lacks nodes, or else spares. New nodes must agree with the old ones, just as at its start."""
-    if (report := node_report(job, attempt, world)) is None or not report.wanted:
+    report = node_report(job, attempt, world)
+    if report is None or not report.wanted:
         return None
     coming = len(unacknowledged_nodes(attempt, report))
-    missing, wanted = report.missing - coming, report.wanted - coming
+    missing = report.missing - coming
+    wanted = report.wanted - coming
     if wanted <= 0:
         return None
     never_had = job.spec.resources.nodes - len({rank.node_index for rank in attempt.ranks}) if attempt.ranks else 0
-    to_replace = missing - never_had if report.gone or report.draining else 0  # only these may pass quota and limit
-    need, labels = node_requirements(job.spec.resources), _labels(attempt, nodes)
+    # Only these may pass quota and limit.
+    to_replace = missing - never_had if report.gone or report.draining else 0
+    need = node_requirements(job.spec.resources)
+    labels = _labels(attempt, nodes)
     may_mix = need.selector.gpu_types and GPU_TYPE not in need.selector.same
     own_types = {get_label(one, GPU_TYPE) for one in labels}
     of_other_types = {node.id for node in nodes.values() if may_mix and get_label(node.labels, GPU_TYPE) not in own_types}
@@ -109,7 +115,8 @@ def build_running_request(job: Job, attempt: Attempt, world: ClusterView, nodes:
 
 def _prefer_copy_holder(job: Job, world: ClusterView, nodes: NodesById) -> frozenset[str]:
     """There, the state need not cross the network. That is worth neither a cold start nor a shortage of memory."""
-    site, warm = job.copy_site, world.warm_nodes.get(job.id)
+    site = job.copy_site
+    warm = world.warm_nodes.get(job.id)
     if site is None or site.holder is None or (node := nodes.get(site.holder.node_id)) is None:
         return frozenset()
     has_room = node.free_memory_gb >= job.spec.resources.memory_gb + site.memory_gb
@@ -118,10 +125,12 @@ def _prefer_copy_holder(job: Job, world: ClusterView, nodes: NodesById) -> froze
 
 def build_running_job(job: Job, attempt: Attempt, world: ClusterView, nodes: NodesById, now: float) -> RunningJob:
     """Return what the scheduler knows about an attempt that has not ended. Nodes that it must replace do not count."""
-    report, turn = node_report(job, attempt, world), job.turn
+    report = node_report(job, attempt, world)
+    turn = job.turn
     gone, idle = (report.gone, report.idle) if report else ((), ())
     held = [p for p in attempt.nodes if p.node_id in nodes and nodes[p.node_id].wish is not Wish.DRAINING]
-    lacks_storage = job.reason == Reason.STORAGE_UNAVAILABLE  # that may last, so no other job should wait for these nodes
+    # That may last, so no other job should wait for these nodes.
+    lacks_storage = job.reason == Reason.STORAGE_UNAVAILABLE
     is_stuck = lacks_storage or job.unreachable_since is not None or job.reason == Reason.NOT_REMOVED
     trains = (
         job.state is JobState.RUNNING
@@ -129,7 +138,8 @@ def build_running_job(job: Job, attempt: Attempt, world: ClusterView, nodes: Nod
         and turn.trains_since is not None
         and not attempt.have_all_ranks_succeeded
     )
-    refused, switch_s = cannot_save(job, now), turn.save_s + turn.restore_s
+    refused = cannot_save(job, now)
+    switch_s = turn.save_s + turn.restore_s
     moves = bool(attempt.ranks) and all(rank.restored_at for rank in attempt.ranks if not rank.serves)
     found = RunningJob(
         **_standing(job, world.rules, job.waits.queued_s, now),

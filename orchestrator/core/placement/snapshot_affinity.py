@@ -17,14 +17,17 @@ from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from orchestrator.core.scheduling.pool import NodePool
 
 REJOIN_S = 60.0  # for a job's nodes, after the loss or after the last node that came back
-CHECKS_S = 300.0  # instead, while some are back but in a check; after a restart, all nodes of a cluster queue for theirs
+# Instead, while some are back but in a check; after a restart, all nodes of a cluster queue for
+# theirs.
+CHECKS_S = 300.0
 NAMED = 4  # nodes in a message
 CANNOT_START = (Reason.CANNOT_START, Reason.START_TIMEOUT, Reason.PROCESSES_STUCK)
 
 
 class SnapshotAffinity:
     def __init__(self, world: ClusterView, now: float) -> None:
-        self._world, self._now = world, now
+        self._world = world
+        self._now = now
         self._kept = {job.id: job.turn.kept for job in world.jobs if job.turn.kept}
         self._keeping = {name for site in self._kept.values() for name in site.nodes}
         self._ready: dict[str, list[str]] = defaultdict(list)  # ids by name
@@ -50,7 +53,8 @@ class SnapshotAffinity:
     def hold_capacity(self, pool: NodePool, asking: Collection[str]) -> None:
         """Keep the room on rejoined nodes for jobs that are not ``asking`` for it yet. Otherwise the queue would take it."""
         for job in (job for job in self._world.jobs if job.desired is DesiredJobState.RUN and job.id not in asking):
-            site, attempt = job.turn.site, self._world.attempts.get(job.id)
+            site = job.turn.site
+            attempt = self._world.attempts.get(job.id)
             if site is None or attempt is None:
                 continue
             view = self._world.groups.get((job.id, job.attempt))
@@ -100,7 +104,8 @@ class SnapshotAffinity:
     def _is_awaited(self, site: SnapshotSite, limit_s: float) -> bool:
         if site.waits_since is None:
             return False
-        return self._ready_count > site.ready_nodes or abs(self._now - site.waits_since) < limit_s  # another server's clock may be ahead
+        # Another server's clock may be ahead.
+        return self._ready_count > site.ready_nodes or abs(self._now - site.waits_since) < limit_s
 
     def _find_ids(self, names: Iterable[str]) -> set[str]:
         return {node_id for name, count in Counter(names).items() for node_id in self._ready[name][:count]}

@@ -23,7 +23,8 @@ from orchestrator.core.placement.estimates import remaining_s
 from orchestrator.core.placement.requests import build_running_job, build_waiting_request, standing_changes_at
 from workers.contract.messages import GroupPhase
 
-# All that the rules read of a report whose version is saved. A job can change these without a new version.
+# All that the rules read of a report whose version is saved. A job can change these without a new
+# version.
 _REPORT_INPUTS = attrgetter("version", "outcome", "phase", "message", "waits_for_storage", "revision", "schema", "nodes")
 
 
@@ -63,7 +64,9 @@ class RestingJobs:
         if now >= self._first_deadline:
             self._forget(job_id for job_id, at in self._deadlines.items() if now >= at)
             self._first_deadline = min(self._deadlines.values(), default=math.inf)
-        self._shared_inputs, self._parents, self._looked_at = shared_inputs, world.parents, now
+        self._shared_inputs = shared_inputs
+        self._parents = world.parents
+        self._looked_at = now
         self._forget(world.locked)
         self._forget(job_id for job_id, _ in world.orphaned_groups)
         self._forget(self._attempts.keys() - world.attempts.keys())
@@ -105,8 +108,10 @@ class RestingJobs:
         self.steady[job.id] = SteadyJob(step, inputs, build_running_job(job, attempt, world, self._nodes, now) if is_timeless else None)
 
     def _check_steady(self, jobs: Iterable[Job], world: ClusterView) -> None:
-        before, self._nodes = self._nodes, {node.id: node for node in world.nodes or ()}
-        candidates, self.steady = self.steady, {}
+        before = self._nodes
+        self._nodes = {node.id: node for node in world.nodes or ()}
+        candidates = self.steady
+        self.steady = {}
         if before.keys() != self._nodes.keys():
             return
         if any(node.wish is not before[key].wish or node.labels != before[key].labels for key, node in self._nodes.items()):

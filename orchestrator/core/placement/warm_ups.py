@@ -26,7 +26,8 @@ WORKLOADS_PER_NODE = 2  # their warm launchers fit a node's budget
 MOST_RUNNING = 16  # in the cluster; each takes a thread of the driver
 MOST_PER_PROJECT = 4  # so that one whose builds hang holds up no other
 RETRY_S = 60.0  # doubles with each setback in a row
-PAUSE_FACTOR = 10  # the least pause after a failure, in times its duration, because warm-ups are not billed
+# The least pause after a failure, in times its duration, because warm-ups are not billed.
+PAUSE_FACTOR = 10
 REFRESH_S = 1800.0  # before a node ends a warm launcher as unused
 
 
@@ -116,7 +117,8 @@ def list_requests(jobs: Sequence[Job], world: ClusterView) -> list[WarmRequest]:
     labels = {node.id: node.labels for node in world.nodes or ()}
     requests = []
     for job in filter(is_training, jobs):
-        attempt, need = world.attempts[job.id], node_requirements(job.spec.resources)
+        attempt = world.attempts[job.id]
+        need = node_requirements(job.spec.resources)
         if need.selector.same:
             need = need.on(need.selector.beside([labels[place.node_id] for place in attempt.nodes if place.node_id in labels]))
         report = node_report(job, attempt, world)
@@ -150,7 +152,8 @@ def _propose(
             if running[request.workload.project] >= MOST_PER_PROJECT:
                 continue
             own = nodes_of.setdefault(request.workload, [])
-            fitting, owned = pool.nodes_with_capacity(request.need, request.barred), pool.mask(own)
+            fitting = pool.nodes_with_capacity(request.need, request.barred)
+            owned = pool.mask(own)
             candidates = fitting & available & ~owned
             if (fitting & owned).sum() < wanted and candidates.any():
                 column = int((candidates & unused if (candidates & unused).any() else candidates).argmax())

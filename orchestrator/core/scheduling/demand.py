@@ -10,8 +10,10 @@ from orchestrator.core.model.resources import NodeRequirements
 from orchestrator.core.model.workloads import RunningJob
 from orchestrator.core.scheduling.scheduler import SchedulingResult
 
-ClusterDemand = tuple[tuple[NodeRequirements, int], ...]  # how many times each need; empty: no job waits for nodes
-MOST_WANTED = 2048  # a longer queue would add nothing to any real cluster, but slow its autoscaler down
+# How many times each need; empty: no job waits for nodes.
+ClusterDemand = tuple[tuple[NodeRequirements, int], ...]
+# A longer queue would add nothing to any real cluster, but slow its autoscaler down.
+MOST_WANTED = 2048
 
 
 def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> ClusterDemand:
@@ -19,14 +21,17 @@ def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> 
 
     More nodes do not help a job at its project's limit or quota, so such a job does not count."""
     wanted: Counter[NodeRequirements] = Counter()
-    left, accounts = MOST_WANTED, decided.shares.accounts
+    left = MOST_WANTED
+    accounts = decided.shares.accounts
     below_limit = {name: max(0.0, account.below_limit) for name, account in accounts.items()}
     in_quota = {name: max(0.0, sum(one.firm_left().values())) if one.project.quota else math.inf for name, one in accounts.items()}
     for request in decided.queue:
         if left <= 0:
             break
-        each = 0 if request.id in decided.claims else request.need.gpus  # the accounts count claims already
-        limit, quota = below_limit.get(request.project, math.inf), in_quota.get(request.project, math.inf)
+        # The accounts count claims already.
+        each = 0 if request.id in decided.claims else request.need.gpus
+        limit = below_limit.get(request.project, math.inf)
+        quota = in_quota.get(request.project, math.inf)
         allowed = limit if request.preemptible else min(limit, quota)
         nodes = request.nodes if not each or each * request.nodes <= allowed else int(allowed / each)
         if nodes >= request.fewest:

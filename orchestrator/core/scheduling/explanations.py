@@ -47,13 +47,15 @@ def explain_schedule(
     reasons = _WaitExplainer(decided, jobs)
     for ahead, end in _split_by_position(len(queue)):
         position = _position(first, ahead)
-        alike: tuple[dict[int, WaitExplanation], ...] = {}, {}  # by shape, outside and inside the quota; a long queue shares few answers
+        # By shape, outside and inside the quota; a long queue shares few answers.
+        alike: tuple[dict[int, WaitExplanation], ...] = {}, {}
         for request in queue[ahead:end]:
             job_id = request.id
             if job_id in special:
                 answers[job_id] = reasons.answer_special(request, position)
                 continue
-            known, shape = alike[job_id in decided.in_quota], id(request.shape)
+            known = alike[job_id in decided.in_quota]
+            shape = id(request.shape)
             answers[job_id] = known.get(shape) or known.setdefault(shape, reasons.answer(request, position))
     return answers
 
@@ -62,7 +64,8 @@ class _WaitExplainer:
     """Words each reason once, because many jobs wait for the same one."""
 
     def __init__(self, decided: SchedulingResult, jobs: Mapping[str, Job]) -> None:
-        self._decided, self._jobs = decided, jobs
+        self._decided = decided
+        self._jobs = jobs
         self._known: dict[tuple[object, ...], tuple[Reason, str]] = {}
         self._why_not = cache(partial(explain_no_placement, decided.pool))
 
@@ -75,7 +78,8 @@ class _WaitExplainer:
 
     def answer_special(self, request: PlacementRequest, position: str) -> WaitExplanation:
         """Answer a request that has a claim or an obstacle."""
-        if (claim := self._decided.claims.get(request.id)) is not None:
+        claim = self._decided.claims.get(request.id)
+        if claim is not None:
             text = (
                 f"{describe_requirements(request.need, len(claim.nodes))}; "
                 f"{describe_victims(claim, self._jobs)}{_quota(self._decided, request)}"
@@ -125,8 +129,10 @@ def _owner(job: Job | None) -> str:
 
 def _explain_wait(decided: SchedulingResult, request: PlacementRequest, job: Job, reason: Reason, text: str) -> tuple[Reason, str]:
     """``reason``, ``text``: why the nodes have no room for it."""
-    account, wanted = decided.shares.of(request.project), describe_requirements(request.need, request.fewest)
-    project, obstacle = account.project, decided.obstacles.get(request.id)
+    account = decided.shares.of(request.project)
+    wanted = describe_requirements(request.need, request.fewest)
+    project = account.project
+    obstacle = decided.obstacles.get(request.id)
     if reason is Reason.WAITING_FOR_NODES or obstacle is None:
         return reason, text + _quota(decided, request)
     if obstacle is SchedulingObstacle.NEXT_PASS:
@@ -160,5 +166,6 @@ def _format_list(first: Sequence[str], count: int) -> str:
 
 def explain_unschedulable(resources: Resources, pool: NodePool) -> WaitExplanation | None:
     """Return why these nodes cannot run a job, however long it waits; None if they can."""
-    need, count = node_requirements(resources), resources.min_nodes or resources.nodes
+    need = node_requirements(resources)
+    count = resources.min_nodes or resources.nodes
     return WaitExplanation(*explain_no_placement(pool, need, count)) if pool.large_enough_in_domain(need) < count else None

@@ -28,8 +28,10 @@ def explain_no_placement(pool: NodePool, need: NodeRequirements, count: int) -> 
 def _explain_too_few(pool: NodePool, need: NodeRequirements, count: int) -> str:
     if need.gpus and pool.nodes and not pool.gpus_by_type:
         return "the nodes that take jobs have no GPUs"
-    selector, large = need.selector, pool.large_enough(need)
-    matching, offer = pool.matching(selector), _offer(pool, selector)
+    selector = need.selector
+    large = pool.large_enough(need)
+    matching = pool.matching(selector)
+    offer = _offer(pool, selector)
     if large >= count:
         mix = "; to mix GPU types, list them in resources.gpu_type" if GPU_TYPE in selector.same and len(selector.gpu_types) < 2 else ""
         return (
@@ -45,8 +47,10 @@ def _explain_too_few(pool: NodePool, need: NodeRequirements, count: int) -> str:
 
 
 def _explain_too_full(pool: NodePool, need: NodeRequirements, count: int) -> str:
-    selector, such = need.selector, _matching_qualifier(need.selector)
-    if (fitting := pool.fitting(need)) >= count:
+    selector = need.selector
+    such = _matching_qualifier(need.selector)
+    fitting = pool.fitting(need)
+    if fitting >= count:
         return "the free nodes are reserved for a job that is ahead in the queue"
     if fitting:
         apart = [name for name in selector.same if len(pool.values(name)) > 1]
@@ -62,7 +66,8 @@ def _offer(pool: NodePool, selector: NodeSelector) -> str:
     """List the values that nodes have for the labels that matter to a job."""
     text = ""
     for name in selector.names:
-        if values := pool.values(name):
+        values = pool.values(name)
+        if values:
             listed = _format_items([f"{value} ({format_quantity(count, 'node')})" for value, count in sorted(values.items())])
             text += f"; {'GPU types' if name == GPU_TYPE else f'values of {name}'}: {listed}"
         elif name != GPU_TYPE:

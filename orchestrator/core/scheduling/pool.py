@@ -46,7 +46,8 @@ class NodePool:
         self._rows = sort_scarcest_first({name for node in nodes for name in node.total})
         self._total = self._table([node.total for node in self.nodes])
         self._free = self._table([node.free for node in self.nodes])
-        self._coming = np.zeros_like(self._free)  # what jobs are about to free, less what is claimed
+        # What jobs are about to free, less what is claimed.
+        self._coming = np.zeros_like(self._free)
         # Caches, since many jobs have the same needs.
         self._values: dict[tuple[str, ...], tuple[list[tuple[str, ...]], IndexArray]] = {}
         self.gpus_by_type: Counter[str] = Counter()
@@ -141,7 +142,8 @@ class NodePool:
 
     def vector(self, need: NodeRequirements) -> tuple[float, ...]:
         """Return the amounts in the order of the rows."""
-        if (found := self._vectors.get(need)) is None:
+        found = self._vectors.get(need)
+        if found is None:
             found = self._vectors[need] = tuple(float(need.room.get(name, 0.0)) for name in self._rows)
         return found
 
@@ -198,7 +200,9 @@ class NodePool:
 
     def _count_siblings(self, fitting: NodeMask, by: CapacityTable, machines: Collection[str]) -> IndexArray:
         """Return for each fitting node how many nodes of its machine the job would have before it, if it takes them in the order ``by``."""
-        taken, counts, columns = Counter(machines), np.zeros(len(self.nodes), np.intp), np.flatnonzero(fitting)
+        taken = Counter(machines)
+        counts = np.zeros(len(self.nodes), np.intp)
+        columns = np.flatnonzero(fitting)
         for column in columns[np.lexsort(by[::-1, columns])].tolist():
             name = self.nodes[column].name
             counts[column] = taken[name]
@@ -209,8 +213,10 @@ class NodePool:
         self, fitting: NodeMask, selector: NodeSelector, count: int, avoided: NodeMask, spares: int, by: CapacityTable | None = None
     ) -> IndexArray:
         """Rank the nodes ``by`` their free room, and return those of the domain that first reaches ``count``. One must be that large."""
-        columns, by = np.flatnonzero(fitting), self._free if by is None else by
-        ranked = columns[np.lexsort((*by[::-1, columns], avoided[columns]))]  # the last key counts most; ties keep the order of ids
+        columns = np.flatnonzero(fitting)
+        by = self._free if by is None else by
+        # The last key counts most; ties keep the order of ids.
+        ranked = columns[np.lexsort((*by[::-1, columns], avoided[columns]))]
         values, numbers = self._numbered(selector.same)
         if len(values) == 1:
             return ranked[:count]
@@ -222,7 +228,8 @@ class NodePool:
         return np.asarray(ranked[domains == domains[complete_at.min()]][:count])
 
     def _add(self, table: CapacityTable, seats: Iterable[tuple[NodeRequirements, str]], sign: float) -> None:
-        if known := [(self._columns[node_id], self.vector(need)) for need, node_id in seats if node_id in self._columns]:
+        known = [(self._columns[node_id], self.vector(need)) for need, node_id in seats if node_id in self._columns]
+        if known:
             columns, amounts = zip(*known, strict=True)
             np.add.at(table.T, list(columns), sign * np.array(amounts))
             self._largest[True].clear()
@@ -267,7 +274,8 @@ class NodePool:
 
     def _hold(self, table: CapacityTable, need: NodeRequirements) -> NodeMask:
         """Return the nodes that match, and have enough of everything in ``table``."""
-        if (known := self._demands.get(need)) is None:
+        known = self._demands.get(need)
+        if known is None:
             least = np.array([amount - ROUNDING if amount else -np.inf for amount in self.vector(need)]).reshape(-1, 1)
             exists = all(name in self._rows for name, amount in need.amounts if amount)
             known = self._demands[need] = least, self._matches(need.selector) & exists

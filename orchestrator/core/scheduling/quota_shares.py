@@ -27,14 +27,16 @@ _KEY = attrgetter("key")
 
 class _QuotaUsage(NamedTuple):
     left: Callable[[int], GpuCounts]  # of the quota, after so many jobs
-    borrowed: dict[RunningJob, int]  # by job that borrows: its nodes within the quota, if it can shrink to them
+    # By job that borrows: its nodes within the quota, if it can shrink to them.
+    borrowed: dict[RunningJob, int]
 
 
 class QuotaAccount:
     """One project and its ``holders``, in the project's order. ``types``: the GPU type of each node."""
 
     def __init__(self, project: Project, holders: Iterable[RunningJob], types: Mapping[str, str]) -> None:
-        self.project, self._types = project, types
+        self.project = project
+        self._types = types
         self.holders = sorted(holders, key=_KEY)
         self.used: float = sum(map(attrgetter("gpus"), self.holders))
         self._evicted = 0.0  # GPUs that victims still hold
@@ -56,7 +58,8 @@ class QuotaAccount:
         self.used -= holder.gpus
         self._evicted += holder.need.gpus * len(nodes)
         self._walked = self._firm = None
-        if rest := tuple(node for node in holder.nodes if node not in nodes):
+        rest = tuple(node for node in holder.nodes if node not in nodes)
+        if rest:
             self.add(replace(holder, nodes=rest, idle=frozenset(), stays=True))
 
     @property
@@ -104,7 +107,8 @@ class QuotaAccount:
         return self._walked
 
     def _walk_by_type(self, left: GpuCounts) -> _QuotaUsage:
-        lefts, borrowed = [left], dict[RunningJob, int]()
+        lefts = [left]
+        borrowed = dict[RunningJob, int]()
         for holder in self.holders:
             if holder.preemptible:
                 covered, left = self._cover(left, holder)
@@ -142,7 +146,8 @@ def _walk_one_quota(holders: Sequence[RunningJob], left: float) -> _QuotaUsage:
     del lefts[max(1, bisect_right(lefts, 0.0, key=neg)) :]
     borrowed = dict.fromkeys(filter(attrgetter("lendable"), holders[len(lefts) - 1 :]), 0)
     for holder in holders[len(lefts) - 1 :]:
-        if (left := lefts[-1]) <= 0:
+        left = lefts[-1]
+        if left <= 0:
             break
         if holder.lendable <= left:
             borrowed.pop(holder, None)
@@ -162,7 +167,9 @@ class QuotaAccounts:
     """The accounts of all projects. ``capacity``: the GPUs of all nodes that take jobs, by type."""
 
     def __init__(self, rules: SchedulerConfig, holders: Iterable[RunningJob], types: Mapping[str, str], capacity: GpuCounts) -> None:
-        self._rules, self._types, self.capacity = rules, types, capacity
+        self._rules = rules
+        self._types = types
+        self.capacity = capacity
         owned: defaultdict[str, list[RunningJob]] = defaultdict(list)
         for holder in holders:
             owned[holder.project].append(holder)
@@ -191,12 +198,17 @@ class QuotaAccounts:
         """Return the requests of one project that must not start, or a larger one ahead of them would never get its turn.
 
         They are those that cannot be preempted. Each comes with whether the limit is in the way, and not the quota."""
-        account, held = self.of(queue[0].project), dict[str, bool]()
-        limit, left = account.project.limit, self.firm_left(account) if self.has_quotas else {}
+        account = self.of(queue[0].project)
+        held = dict[str, bool]()
+        limit = account.project.limit
+        left = self.firm_left(account) if self.has_quotas else {}
         below_limit = math.inf if limit is None else limit - account.unpreemptible_gpus.total()
         most = self.by_type(account, account.project.quota) if account.project.quota else self.unassigned[1]
         at_most = math.inf if account.project.quota else self.unassigned[0]
-        at_limit, awaited, has = False, set[str](), {holder.id: holder.gpus for holder in account.holders}  # awaited: GPU types
+        # Awaited: GPU types.
+        at_limit = False
+        awaited = set[str]()
+        has = {holder.id: holder.gpus for holder in account.holders}
         for request in (one for one in queue if one.need.gpus and not (one.replaces or one.only_spares or one.claim)):
             gpus = request.need.gpus * request.fewest
             in_all = gpus + has.get(request.id, 0.0)

@@ -22,7 +22,9 @@ class BackfillReservation:
     """``outlook``: the room that ``bid`` could get by preempting. ``ending``: the holders that it cannot preempt, with a known end."""
 
     def __init__(self, bid: CappedRequest, pool: NodePool, outlook: NodePool, ending: Iterable[RunningJob]) -> None:
-        self.bid, self._pool, self._outlook = bid, pool.snapshot(), outlook
+        self.bid = bid
+        self._pool = pool.snapshot()
+        self._outlook = outlook
         self._ending = sorted(ending, key=lambda holder: holder.ends_at)
 
     def admits(self, other: CappedRequest, now: float) -> bool:
@@ -34,7 +36,8 @@ class BackfillReservation:
     @cached_property
     def _ends_needed(self) -> int:
         """How many of ``_ending`` must end; one more than there are if all are not enough."""
-        need, request = self.bid.need, self.bid.request
+        need = self.bid.need
+        request = self.bid.request
 
         def fits(ended: int) -> bool:
             pool = self._after(ended)

@@ -82,7 +82,9 @@ class _SchedulerPass:
         warm: WarmNodesByJob,
     ) -> None:
         self._warm = warm
-        self.pool, self.rules, self.now = pool, rules, now
+        self.pool = pool
+        self.rules = rules
+        self.now = now
         self.holders = {holder.id: holder for holder in holders if not holder.leaving}
         for holder in holders:
             if holder.leaving or holder.releasing:
@@ -91,7 +93,8 @@ class _SchedulerPass:
         self.result = SchedulingResult(pool, self.shares)
         self._ending = [holder for holder in self.holders.values() if holder.ends_at < math.inf]
         self._claimants: dict[str, RunningJob] = {}
-        self._on_node: dict[str, list[RunningJob]] = {}  # holders and claimants, to check saved claims
+        # Holders and claimants, to check saved claims.
+        self._on_node: dict[str, list[RunningJob]] = {}
         self._held: dict[str, SchedulingObstacle] = {}
         self._promised: dict[str, float] = {}  # node: when the minimum run of its victim ends
         self._gone: dict[str, set[str]] = {}  # victim: the nodes that it leaves
@@ -120,7 +123,8 @@ class _SchedulerPass:
                     for job_id, limit in self.shares.held_back(queue).items()
                 }
         borrowers = self._serve_quotas(queues) if self.shares.has_quotas else queues
-        self._searched, self._stuck = set(), set()
+        self._searched = set()
+        self._stuck = set()
         for request in self._by_share(borrowers):
             if request.shape in self._stuck and request.claim is None:
                 self.result.queue.append(request)
@@ -135,7 +139,8 @@ class _SchedulerPass:
         rest = {name: [] if self.rules.project(name).quota else queue for name, queue in queues.items()}
         fitting = [self._may_fit(queue, rest[name]) for name, queue in queues.items() if not rest[name]]
         for request in heapq.merge(*fitting, key=lambda one: one.key[1:]):
-            account, claimant = self.shares.of(request.project), self._claimants.get(request.id)
+            account = self.shares.of(request.project)
+            claimant = self._claimants.get(request.id)
             if account.untyped and request.shape in self._stuck and request.claim is None and request.id not in self._held:
                 self.result.in_quota.add(request.id)
                 self.result.queue.append(request)
@@ -150,7 +155,8 @@ class _SchedulerPass:
 
     def _may_fit(self, queue: list[PlacementRequest], rest: list[PlacementRequest]) -> Iterator[PlacementRequest]:
         """Yield the requests of one project that its quota may cover, and add the others to ``rest``. Less is left with each one."""
-        account, most = self.shares.of(queue[0].project), math.inf
+        account = self.shares.of(queue[0].project)
+        most = math.inf
         for request in queue:
             gpus = request.need.gpus * request.fewest
             if gpus <= most:
@@ -185,7 +191,9 @@ class _SchedulerPass:
 
     def _bid(self, request: PlacementRequest, in_quota: GpuCounts | None) -> CappedRequest | SchedulingObstacle:
         """Cut a request down to the GPUs that it may have. ``in_quota``: what its quota has left by type; None for a borrower."""
-        need, nodes, allowed = request.need, request.nodes, in_quota
+        need = request.need
+        nodes = request.nodes
+        allowed = in_quota
         if request.id in self._claimants:  # the account counts it already
             return CappedRequest(request, need, len(self._claimants[request.id].nodes), in_quota is not None)
         if request.id in self._held:
@@ -211,7 +219,8 @@ class _SchedulerPass:
             self.result.queue.append(request)
 
     def _try(self, bid: CappedRequest) -> SchedulingObstacle | None:
-        request, account = bid.request, self.shares.of(bid.request.project)
+        request = bid.request
+        account = self.shares.of(bid.request.project)
         if len(self.result.placed) >= MOST_STARTS:
             return SchedulingObstacle.NEXT_PASS
         if request.id in self._claimants:
@@ -227,13 +236,15 @@ class _SchedulerPass:
         if self._start(bid, self.result.reservations) or request.only_spares:
             return None
         if account.project.quota and bid.need.gpus and not (bid.in_quota or request.preemptible or request.replaces):
-            return SchedulingObstacle.QUOTA  # it would push jobs ahead of it out of the quota, which only idle GPUs are worth
+            # It would push jobs ahead of it out of the quota, which only idle GPUs are worth.
+            return SchedulingObstacle.QUOTA
         self._search(bid, ())
         return None
 
     def _start(self, bid: CappedRequest, reservations: Sequence[BackfillReservation]) -> bool:
         """Place a request on free room if possible."""
-        request, claim = bid.request, self.result.claims.get(bid.request.id)
+        request = bid.request
+        claim = self.result.claims.get(bid.request.id)
         if claim is not None:
             return self._start_claimed(bid, claim, reservations)
         if (bid.need, request.fewest) in self._full:
@@ -253,13 +264,15 @@ class _SchedulerPass:
 
     def _start_claimed(self, bid: CappedRequest, claim: CapacityClaim, reservations: Sequence[BackfillReservation]) -> bool:
         """Start on the claimed nodes, or on others of their types that are free sooner."""
-        request, count = bid.request, len(claim.nodes)
+        request = bid.request
+        count = len(claim.nodes)
         need = request.need.on(request.need.selector.only(frozenset(self.pool.gpu_type(node) for node in claim.nodes)))
         self.pool.expect(need, claim.nodes)
         among = self.pool.nodes_with_capacity(need) & self.pool.mask(claim.nodes)
         if among.sum() < count:
             among |= self.pool.nodes_with_capacity(need, request.barred, reserved_capacity(bid, reservations, self.now))
-        if (nodes := self.pool.take(need, count, among=among)) is None:
+        nodes = self.pool.take(need, count, among=among)
+        if nodes is None:
             self.pool.claim(need, claim.nodes)
             return False
         self.result.placed[request.id] = nodes
@@ -282,15 +295,18 @@ class _SchedulerPass:
                 self._stuck.add(request.shape)
             return False
         self._seats += SEARCH_SEATS
-        tiers = cache(partial(self._offers, bid, ending))  # not needed if earlier victims leave enough room
+        # Not needed if earlier victims leave enough room.
+        tiers = cache(partial(self._offers, bid, ending))
         before = self.pool.outlook()
         before.give_back((holder.need, node) for holder in ending for node in holder.nodes)
         barred = find_barred_nodes(bid, self.result.reservations, self.now)
         for count in dict.fromkeys((bid.nodes, request.fewest)):
             after = before.snapshot()
-            if (choice := victims.choose_victims(before, after, bid, count, tiers, barred)) is not None:
+            choice = victims.choose_victims(before, after, bid, count, tiers, barred)
+            if choice is not None:
                 if not self._claim(bid, choice, ending).binds:
-                    self._searched.add(request.shape)  # jobs behind it would only find victims in their minimum run too
+                    # Jobs behind it would only find victims in their minimum run too.
+                    self._searched.add(request.shape)
                 return True
         self._searched.add(request.shape)
         preempted = {seat.holder.id for tier in tiers() for seat in tier if seat.cost} if self._ending else set()
@@ -371,7 +387,8 @@ class _SchedulerPass:
     def _is_entitled(self, request: PlacementRequest, claim: CapacityClaim, staying: Sequence[tuple[RunningJob, PlannedEviction]]) -> bool:
         """Return whether the claim still follows from the projects' quotas and limits, which may have changed."""
         freed = sum(holder.gpus for holder, _ in staying if holder.project == request.project)
-        account, gpus = self.shares.of(request.project), request.need.gpus * len(claim.nodes)
+        account = self.shares.of(request.project)
+        gpus = request.need.gpus * len(claim.nodes)
         if gpus and account.project.limit is not None and account.used - freed + gpus > account.project.limit:
             return False
         others = (holder for holder, eviction in staying if holder.project != request.project and eviction.remedy is not EvictionKind.SPARE)

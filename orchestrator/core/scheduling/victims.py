@@ -57,7 +57,8 @@ def list_candidates(bid: CappedRequest, shares: QuotaAccounts, now: float) -> li
         for holder, nodes in behind:
             if holder.preemptible and not holder.stays:
                 free_at = holder.protected_until if holder.protected_until > now else 0.0
-                priority = holder.priority if account is own else bid.request.priority  # it means nothing in another project
+                # It means nothing in another project.
+                priority = holder.priority if account is own else bid.request.priority
                 tier = tiers.setdefault((3,) if free_at else (1 if account.borrows(holder) else 2, priority, -holder.level), [])
                 cost = holder.cost
                 tier += [PreemptionCandidate(holder, node, cost, free_at) for node in nodes]
@@ -88,8 +89,10 @@ def _behind_in_project(bid: CappedRequest, account: QuotaAccount) -> Iterator[Ru
 
 def _borrowers(bid: CappedRequest, shares: QuotaAccounts, other: QuotaAccount) -> Iterator[tuple[RunningJob, tuple[str, ...]]]:
     """Yield the borrowers of another project that must make room, the last first, each with the nodes that it may lose."""
-    request, share = bid.request, shares.of(bid.request.project).share(bid.need.gpus * bid.nodes)
-    excess = (other.share() - share) * other.project.weight + ROUNDING  # GPUs that it can lose, and still have no lower share
+    request = bid.request
+    share = shares.of(bid.request.project).share(bid.need.gpus * bid.nodes)
+    # GPUs that it can lose, and still have no lower share.
+    excess = (other.share() - share) * other.project.weight + ROUNDING
     if not (bid.in_quota or request.overdue or 0 < share <= other.share()):
         return
     for holder in filter(other.borrows, reversed(other.holders)):
@@ -102,7 +105,8 @@ def _borrowers(bid: CappedRequest, shares: QuotaAccounts, other: QuotaAccount) -
             return
         elif holder.preemptible and holder.gpus and not holder.overdue:
             most = int(excess // holder.need.gpus)
-            if count := len(nodes) if most >= len(nodes) else min(most, holder.surplus, bid.nodes):
+            count = len(nodes) if most >= len(nodes) else min(most, holder.surplus, bid.nodes)
+            if count:
                 excess -= holder.need.gpus * count
                 yield holder, nodes[-count:]
 
@@ -110,8 +114,10 @@ def _borrowers(bid: CappedRequest, shares: QuotaAccounts, other: QuotaAccount) -
 def find_victims_over_limit(bid: CappedRequest, account: QuotaAccount) -> list[RunningJob] | None:
     """Return the project's jobs that must end so that ``bid`` stays within the limit. None: too few are behind it."""
     assert account.project.limit is not None
-    excess, chosen = account.used + bid.need.gpus * bid.nodes - account.project.limit, list[RunningJob]()
-    borrowers = filter(account.has_no_quota_for, reversed(account.holders)) if bid.in_quota else ()  # also those ahead
+    excess = account.used + bid.need.gpus * bid.nodes - account.project.limit
+    chosen = list[RunningJob]()
+    # Also those ahead.
+    borrowers = filter(account.has_no_quota_for, reversed(account.holders)) if bid.in_quota else ()
     for holder in dict.fromkeys((*borrowers, *_behind_in_project(bid, account))):
         if excess > 0 and holder.preemptible and not holder.stays and holder.need.gpus:
             excess -= holder.gpus

@@ -15,7 +15,8 @@ from orchestrator.core.spec.errors import FieldError, InvalidSpecError, list_fie
 from orchestrator.core.spec.job_spec import JobSpec, dump_spec, split_secret_values
 from orchestrator.core.spec.sections import FOLLOW_GPUS
 
-BELONGS_TO = {"strategy": "framework", "left_out": "bundle"}  # reset the first field if only the second one changes
+# Reset the first field if only the second one changes.
+BELONGS_TO = {"strategy": "framework", "left_out": "bundle"}
 LIVE_FIELDS = ("priority", "restart.max_user_errors", "restart.max_infrastructure", "restart.window_hours")
 TWICE = "is changed twice; give one value"
 NOT_OF_A_RETRY = "a retry always starts from a checkpoint of its own job; choose it with `step`, or submit a new job"
@@ -55,7 +56,8 @@ def with_live_changes(spec: JobSpec, changes: Mapping[str, Any]) -> tuple[JobSpe
 
     Secrets keep their names, because the launchers have checked those against what libraries read at import."""
     allowed = (*LIVE_FIELDS, *(f"secrets.{name}" for name in spec.secrets))
-    if any(name not in allowed or value is None for name, value in changes.items()):  # a wrong name may be a secret's value
+    # A wrong name may be a secret's value.
+    if any(name not in allowed or value is None for name, value in changes.items()):
         text = f"an active job takes new values only for {', '.join(allowed)}. For other changes, cancel it and use `keepstep retry --set`"
         raise InvalidSpecError(FieldError("set", text))
     changed, values = split_secret_values(with_changes(spec, changes))

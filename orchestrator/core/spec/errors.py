@@ -78,7 +78,8 @@ def list_field_errors(error: ValidationError, model: type[BaseModel] = JobSpec) 
         context = item.get("ctx", {})
         name = context.get("field") or ".".join(path)
         short_of_bad_entries = item["type"] == "too_short" and any(other.startswith(f"{name}.") for other in found)
-        if name not in found and not short_of_bad_entries:  # each branch of a union reports the same field
+        # Each branch of a union reports the same field.
+        if name not in found and not short_of_bad_entries:
             found[name] = FieldError(name, _message(item, info, section))
             if len(found) > MAX_PROBLEMS:
                 break
@@ -96,7 +97,8 @@ def _locate(loc: tuple[int | str, ...], section: type[BaseModel]) -> tuple[list[
         if get_origin(info.annotation) is tuple and (entry := get_args(info.annotation)[0]) is After and len(loc) > depth + 1:
             below, inner_info, section = _locate(loc[depth + 2 :], entry)
             return [*path, str(loc[depth + 1]), *below], inner_info or (None if below else info), section
-        if (inner := section_model(info)) is not None:
+        inner = section_model(info)
+        if inner is not None:
             if depth + 1 == len(loc):
                 return path, info, section
             section = inner
@@ -141,7 +143,8 @@ def _find_longer_names(name: str, section: type[BaseModel]) -> list[str]:
 def describe_field_error(item: Any, allowed: str | None) -> str:
     """Describe one pydantic error. ``allowed``: the description of the field, which states its limit."""
     what = WHAT.get(item["type"], item["msg"])
-    show_value = item["type"] != "missing" and item["loc"][:1] != ("secrets",)  # never repeat a secret
+    # Never repeat a secret.
+    show_value = item["type"] != "missing" and item["loc"][:1] != ("secrets",)
     given = f", got {_abbreviate_value(item['input'])}" if show_value else ""
     return f"{what}{given}" + (f". Allowed: {allowed}" if allowed else "")
 

@@ -34,7 +34,8 @@ def _parameter(value: object) -> SweepParameter:
     ((kind, ends),) = value.items()
     low = high = math.nan
     with suppress(TypeError, ValueError, OverflowError):
-        low, high = map(float, ends if isinstance(ends, list | tuple) else ())  # YAML reads 1e-4 as text
+        # YAML reads 1e-4 as text.
+        low, high = map(float, ends if isinstance(ends, list | tuple) else ())
     if not -1e15 <= low <= high <= 1e15:
         raise make_spec_error(f"{kind} needs two numbers between -10^15 and 10^15, the lower one first")
     if kind == "log_uniform" and low <= 0:

@@ -50,7 +50,8 @@ def _inside_working_dir(path: str) -> str:
     return plain
 
 
-OutputName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]*$", max_length=63)]  # no dot: NAME.json is the manifest
+# No dot: NAME.json is the manifest.
+OutputName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]*$", max_length=63)]
 OutputPath = Annotated[str, StringConstraints(max_length=1000), AfterValidator(_inside_working_dir)]
 
 if TYPE_CHECKING:
@@ -237,14 +238,16 @@ class JobSpec(SpecSection):
         if any("\0" in text for text in value.values()):
             raise make_spec_error("values must not contain NUL (\\u0000)")
         size = sum(len(name) + len(text.encode()) + 2 for name, text in value.items())
-        if size > MAX_TEXT_BYTES and info.context != STORED:  # the upgrade from 0.2 doubles each dollar sign
+        # The upgrade from 0.2 doubles each dollar sign.
+        if size > MAX_TEXT_BYTES and info.context != STORED:
             raise make_spec_error(f"has {size} bytes; at most {MAX_TEXT_BYTES} are possible, put long text into a file")
         return value
 
     @field_validator("secrets")
     @classmethod
     def _secrets_are_few_and_their_own(cls, value: dict[str, SecretStr | None], info: ValidationInfo) -> dict[str, SecretStr | None]:
-        if both := sorted(value.keys() & info.data.get("env", {}).keys()):
+        both = sorted(value.keys() & info.data.get("env", {}).keys())
+        if both:
             raise make_spec_error(f"{', '.join(both)[:200]}: also in env; remove it from one of the two")
         size = sum(len(name) + len(text.get_secret_value().encode()) + 2 for name, text in value.items() if text is not None)
         if size > MAX_SECRETS_BYTES:
@@ -306,7 +309,8 @@ class JobSpec(SpecSection):
 
     @model_validator(mode="after")
     def _the_script_can_resume(self) -> JobSpec:
-        if (resume := self.restart.resume) is None:
+        resume = self.restart.resume
+        if resume is None:
             return self
         if resume.when.startswith("/") and self.runtime and self.runtime.image:
             raise make_spec_error("cannot be absolute with runtime.image; save inside the working directory", "restart.resume.when")
@@ -346,9 +350,11 @@ class JobSpec(SpecSection):
             raise make_spec_error("a study runs trials of one job; remove it", "sweep" if self.sweep else "trial")
         if self.sweep is None:
             return self
-        if both := sorted(self.sweep.parameters.keys() & self.secrets.keys()):
+        both = sorted(self.sweep.parameters.keys() & self.secrets.keys())
+        if both:
             raise make_spec_error(f"{', '.join(both)[:200]}: also in secrets; remove it from one of the two", "sweep.parameters")
-        if (halving := self.sweep.halving) and self.success.steps is None:
+        halving = self.sweep.halving
+        if halving and self.success.steps is None:
             raise make_spec_error("is required for halving; set it to the step at which the script ends", "success.steps")
         if halving and halving.min_steps >= (self.success.steps or 0):
             raise make_spec_error(f"must be below success.steps = {self.success.steps}; try a ninth of that", "sweep.halving.min_steps")

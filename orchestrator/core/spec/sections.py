@@ -24,11 +24,13 @@ from orchestrator.core.spec.value_types import (
 from workers.contract.group_spec import SAVED_PREFIX
 
 HOUR = 3600.0
-MAX_NODES, MAX_WORLD_SIZE = 1024, 8192
+MAX_NODES = 1024
+MAX_WORLD_SIZE = 8192
 MAX_CPUS = 1024
 DEFAULT_CPUS = 1.0
 DEFAULT_MEMORY_GB = 2.0
-# ``spec_defaults`` chooses these resources. They have factories, so that the schema shows no constant that a client would then send.
+# ``spec_defaults`` chooses these resources. They have factories, so that the schema shows no
+# constant that a client would then send.
 FOLLOW_GPUS = ("processes_per_node", "cpus_per_node", "memory_gb")
 NO_PASSWORD = (
     "must not contain a password, key or signature, because every checkpoint shows it; put credentials into a file on the server and the "
@@ -37,7 +39,8 @@ NO_PASSWORD = (
 
 T = TypeVar("T")
 _HIDDEN: object = SkipJsonSchema()  # type: ignore[type-arg]
-Hidden = Annotated[T, _HIDDEN]  # a valid field that users need not learn: KeepStep fills it in, or a newer one has replaced it
+# A valid field that users need not learn: KeepStep fills it in, or a newer one has replaced it.
+Hidden = Annotated[T, _HIDDEN]
 GpuName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9 ._-]*$", max_length=63)]
 
 

@@ -23,7 +23,8 @@ _PLAIN = re.compile(r"[\w.,:/@%+-]+")  # means the same to a shell, quoted or no
 
 def member_values(sweep: Sweep, number: int) -> dict[str, str]:
     """Return the variables of a member. In a grid, the last parameter changes fastest."""
-    if (combinations := sweep.combinations) is None:
+    combinations = sweep.combinations
+    if combinations is None:
         return {name: _draw(parameter, Random(f"{sweep.seed} {name} {number}").random()) for name, parameter in sweep.parameters.items()}
     place = number if sweep.size == combinations else _sample(sweep.seed, combinations, sweep.size)[number]
     chosen = {}
@@ -35,7 +36,8 @@ def member_values(sweep: Sweep, number: int) -> dict[str, str]:
 
 
 def _draw(parameter: SweepParameter, dice: float) -> str:
-    if options := list_choices(parameter):
+    options = list_choices(parameter)
+    if options:
         return str(options[int(dice * len(options))])
     assert isinstance(parameter, dict)
     ((kind, (low, high)),) = parameter.items()
@@ -46,7 +48,8 @@ def _draw(parameter: SweepParameter, dice: float) -> str:
 @lru_cache(maxsize=16)
 def _sample(seed: int, combinations: int, count: int) -> list[int]:
     """Return different places in a grid. ``random`` is the only method that gives the same numbers in every version of Python."""
-    dice, places = Random(seed), dict[int, None]()
+    dice = Random(seed)
+    places = dict[int, None]()
     while len(places) < count:
         bits = 53 * (1 + combinations.bit_length() // 32)
         places[sum(int(dice.random() * 2**53) << shift for shift in range(0, bits, 53)) % combinations] = None
@@ -60,7 +63,8 @@ def member_spec(spec: JobSpec, number: int) -> JobSpec:
 
 def with_values(spec: JobSpec, name: str, own: dict[str, str]) -> JobSpec:
     """Return the spec of a member, without checking it."""
-    literal = {variable: escape_dollars(value) for variable, value in own.items()}  # as in the command
+    # As in the command.
+    literal = {variable: escape_dollars(value) for variable, value in own.items()}
     changes = {"name": name, "env": spec.env | literal, "command": _command(spec.command, own)}
     return spec.model_copy(update=changes | {"sweep": None, "after": (), "max_cost": None})
 
@@ -116,4 +120,5 @@ def _command(command: tuple[str, ...], own: dict[str, str]) -> tuple[str, ...]:
         plain = tuple(split_command(fill(command[-1], is_script=True)))
     except ValueError:
         return command
-    return command if plain[:-1] == SHELL or re.search(r"'|\\\$", command[-1]) else plain  # those can keep a shell from expanding
+    # Those can keep a shell from expanding.
+    return command if plain[:-1] == SHELL or re.search(r"'|\\\$", command[-1]) else plain

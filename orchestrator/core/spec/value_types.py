@@ -15,8 +15,10 @@ from keepstep.frameworks.site.sitecustomize import CALLBACKS_VARIABLE
 from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE
 from keepstep.protocol.rank_config import ARRAY_VARIABLE, BACKGROUND_VARIABLE
 
-# Validation contexts: a submitted spec must have values for its secrets; a stored one may be older than some rules.
-SUBMITTED, STORED = {"submitted": True}, {"stored": True}
+# Validation contexts: a submitted spec must have values for its secrets; a stored one may be older
+# than some rules.
+SUBMITTED = {"submitted": True}
+STORED = {"stored": True}
 
 MAX_TEXT_BYTES = 128 * 1024  # of a command or an environment: Linux's limit for one argument
 NO_VALUE = "has no value; give one, or use `keepstep submit`, which takes it from your environment"
@@ -56,7 +58,8 @@ def refuse_invisible(value: object, info: ValidationInfo) -> object:
     return value
 
 
-Visible = BeforeValidator(refuse_invisible)  # for names and labels, so that two that look the same are the same
+# For names and labels, so that two that look the same are the same.
+Visible = BeforeValidator(refuse_invisible)
 LabelName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9]([A-Za-z0-9._/-]*[A-Za-z0-9])?$", max_length=63), Visible]
 LabelValue = Annotated[str, StringConstraints(pattern=r"^[^\x00-\x1f\x7f]*$", max_length=200), Visible]
 
@@ -67,7 +70,8 @@ def _refuse_reserved(name: str) -> str:
     return name
 
 
-ENV_NAME, LONGEST_NAME = re.compile(r"^[A-Za-z_][A-Za-z0-9_]*$"), 256
+ENV_NAME = re.compile(r"^[A-Za-z_][A-Za-z0-9_]*$")
+LONGEST_NAME = 256
 EnvName = Annotated[str, StringConstraints(pattern=ENV_NAME.pattern, max_length=LONGEST_NAME), AfterValidator(_refuse_reserved), Visible]
 
 
@@ -95,7 +99,8 @@ Argument = Annotated[
 
 
 def _split(value: object) -> object:
-    if isinstance(value, str) and len(value) > MAX_TEXT_BYTES:  # splitting a long word takes quadratic time
+    # Splitting a long word takes quadratic time.
+    if isinstance(value, str) and len(value) > MAX_TEXT_BYTES:
         raise make_spec_error(f"has {len(value)} characters; at most {MAX_TEXT_BYTES} bytes are possible, put long text into a file")
     try:
         return (

@@ -28,7 +28,9 @@ from orchestrator.core.spec.job_spec import JOB_ID, JobSpec
 from orchestrator.core.spec.sections import DEFAULT_CPUS, DEFAULT_MEMORY_GB, FOLLOW_GPUS, MAX_CPUS, Resources
 from orchestrator.core.spec.sweep_values import find_extreme_values, needs_shell, with_values
 
-RESERVE = 0.1  # of a node's cores and memory stays free for jobs without GPUs, and at least the default size of one
+# Of a node's cores and memory stays free for jobs without GPUs, and at least the default size of
+# one.
+RESERVE = 0.1
 _ASSIGNMENT = re.compile(r"\w+=")
 
 

@@ -123,7 +123,8 @@ class ProjectUsers:
         ids = {url.removeprefix(prefix).partition("/")[0] for url in urls if url and url.startswith(prefix)}
         folders = []
         for source in filter(None, map(self._find_job, sorted(ids))):
-            at_rest = source.state.final or source.state is JobState.SUSPENDED  # else root may still run the code in it
+            # Else root may still run the code in it.
+            at_rest = source.state.final or source.state is JobState.SUSPENDED
             if at_rest and source.project == job.project and self._is_in_storage(source):
                 folders.append(prefix + source.id)
         return tuple(folders)

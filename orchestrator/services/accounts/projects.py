@@ -48,7 +48,9 @@ class ProjectService(ScopedService):
     """Everyone may read these figures, because they explain why jobs wait. Every method can raise Unavailable."""
 
     def __init__(self, store: SqlStore, wake: threading.Event, roots: StorageLayout, unix_users: ProjectUsers) -> None:
-        self._store, self._wake, self._unix_users = store, wake, unix_users
+        self._store = store
+        self._wake = wake
+        self._unix_users = unix_users
         self._storage = roots.jobs.rpartition("/")[0]
 
     def all(self) -> list[ProjectView]:
@@ -78,7 +80,8 @@ class ProjectService(ScopedService):
         self.principal.audit(project=name, detail=", ".join(f"{field} = {json.dumps(value)}" for field, value in changes.items()))
         changes = dict(changes)
         if "max_cost" in changes:
-            changes["cost_limit"] = CostLimit(amount) if (amount := changes.pop("max_cost")) else None
+            amount = changes.pop("max_cost")
+            changes["cost_limit"] = CostLimit(amount) if amount else None
         project = replace(self._store.projects.all().get(name) or Project(name), **changes)
         if project.limit is not None and project.limit < sum(project.quota.values()):
             text = f"{project.limit} is below the quota of {project.quota_in_words()}; raise the limit or lower the quota"
@@ -108,7 +111,8 @@ class ProjectService(ScopedService):
         """Return one sentence for each way in which jobs are not kept apart."""
         projects = list(self._store.projects.all().values())
         gaps = isolation_gaps(projects, self._store.people.users(), inspect_isolation(self._storage))
-        if jobs := self._store.projects.jobs_without_memory_limit():
+        jobs = self._store.projects.jobs_without_memory_limit()
+        if jobs:
             gaps.append(f"Some nodes cannot enforce `memory_gb`. The events of {', '.join(jobs)} say why")
         return gaps
 

@@ -53,5 +53,6 @@ class StorageQuota:
     def _require_growth(self, growth: int) -> None:
         if growth <= 0:
             return
-        if problem := self._limits.explain_full_storage(self._user, self._store.total(self._user) + growth):
+        problem = self._limits.explain_full_storage(self._user, self._store.total(self._user) + growth)
+        if problem:
             raise RefusedError("storage_limit", problem)

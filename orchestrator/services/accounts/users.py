@@ -27,7 +27,8 @@ class UserService(ScopedService):
     """Routes have checked that only admins manage users. Every method raises Unavailable if the database does not respond."""
 
     def __init__(self, store: SqlAccounts, clock: WallClock) -> None:
-        self._store, self._clock = store, clock
+        self._store = store
+        self._clock = clock
 
     # signing in
 
@@ -41,7 +42,8 @@ class UserService(ScopedService):
 
     def sign_in(self, name: str, lifetime_s: float) -> Principal | None:
         """Start the session of a user whom an identity provider has verified. None: there is no such user."""
-        if (user := self._store.user(name)) is None:
+        user = self._store.user(name)
+        if user is None:
             return None
         token, secret = self._new_token(name, "single sign-on", self._clock.now() + lifetime_s)
         self._store.add_token(token, _hash_secret(secret), token.created_at - EXPIRED_S)
@@ -86,7 +88,8 @@ class UserService(ScopedService):
         self.principal.audit(detail=f"ended {', '.join(ended) or 'no token'}")
 
     def _user(self, name: str) -> UserRecord:
-        if (user := self._store.user(name)) is None:
+        user = self._store.user(name)
+        if user is None:
             own = "the first admin has only the server's own token; add a user" if name == FIRST_ADMIN else ""
             raise NotFoundError("user_not_found", own or f"there is no user {name!r}; `keepstep user list` lists them")
         return user
@@ -105,7 +108,9 @@ class UserService(ScopedService):
         """Return a new token and its secret. Unless an admin asks, it expires no later than the token that asks.
 
         Raises Forbidden, NotFound, Refused ``too_many_tokens``."""
-        user, now, own = user or self.principal.user, self._clock.now(), self.principal.token
+        user = user or self.principal.user
+        now = self._clock.now()
+        own = self.principal.token
         if user != self.principal.user and not self._is_admin:
             raise ForbiddenError("only an admin may create a token for another user")
         if sum(token.expires_at > now for token in self._store.tokens(self._user(user).name)) >= MOST_TOKENS:

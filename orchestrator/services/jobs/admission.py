@@ -20,7 +20,8 @@ from orchestrator.core.spec.job_spec import JOB_ID, JobSpec
 from orchestrator.principal import Principal
 from workers.storage.folders import local_path
 
-# Other protocols of fsspec can wrap a local path. Its drivers skip a second scheme, so that would hide the bucket from our checks.
+# Other protocols of fsspec can wrap a local path. Its drivers skip a second scheme, so that would
+# hide the bucket from our checks.
 PLAIN_URL = re.compile(r"(s3a?|gc?s|az|abfss?|hf)://(?!.*://)[^?#]*")
 
 
@@ -31,7 +32,8 @@ def admit_job(spec: JobSpec, projects: Mapping[str, Project], queries: JobQuerie
     if not queries.principal.may(Permission.ADMINISTER):
         foreign = [path for other in projects.values() if other is not project for path in other.paths]
         for field, url in _places(spec):
-            if problem := _out_of_bounds(url, project, closed, foreign, queries):
+            problem = _out_of_bounds(url, project, closed, foreign, queries)
+            if problem:
                 problems.append(FieldError(field, problem))
             elif field == "checkpoint.storage" and not _in_paths(url, project):
                 remedy = f"leave it out, or ask an admin to run `keepstep project set {project.name} --path {url}`"
@@ -89,7 +91,8 @@ def _out_of_bounds(url: str, project: Project, closed: Sequence[str], foreign: S
     if ".." in re.split(r"[/\\]", unquote(url)) or "::" in url or (local_path(url) is None and not PLAIN_URL.fullmatch(url)):
         return "must be a plain path or a URL of a bucket, without `..` or `?`; only an admin may name other places"
     place = _canonicalize_url(url)
-    if owners := [part for part in place.split("/") if JOB_ID.fullmatch(part)]:
+    owners = [part for part in place.split("/") if JOB_ID.fullmatch(part)]
+    if owners:
         job = queries.job(owners[0]) if len(owners) == 1 else None
         is_own = (
             job
@@ -118,7 +121,8 @@ def _in_paths(url: str, project: Project) -> bool:
 
 def _canonicalize_url(url: str) -> str:
     """Return one spelling for each place, with symbolic links resolved."""
-    if (path := local_path(url)) is not None:
+    path = local_path(url)
+    if path is not None:
         return os.path.realpath(path)
     return normalize_bucket_url(url)
 

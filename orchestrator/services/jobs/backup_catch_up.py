@@ -39,14 +39,16 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
     """Update the attempts, checkpoints and pins of all jobs. No server may use ``store``. Raises the errors of storage."""
     places, found = build_storage_layout(storage), BackupReconciliation()
     inventory = InventoryUpdater(store, StoredCheckpoints(), lambda job: storage_url(job.id, job.spec, places))
-    unknown, attempts = set(open_folder(places.jobs).folders()), store.open_jobs()[1]
+    unknown = set(open_folder(places.jobs).folders())
+    attempts = store.open_jobs()[1]
     for job in _all_jobs(store):
         unknown.discard(job.id)
         url = storage_url(job.id, job.spec, places)
         is_missing = job.started_at is not None and not open_folder(url).exists()
         if not job.state.final:
             job = _account_for_attempts(store, job, attempts.get(job.id), url, fence)
-            if is_missing and job.desired is DesiredJobState.RUN:  # it must not train again from zero by itself
+            # It must not train again from zero by itself.
+            if is_missing and job.desired is DesiredJobState.RUN:
                 store.save_intent(
                     replace(job, desired=DesiredJobState.SUSPEND), JobEvent(job.id, time.time(), Reason.SUSPEND_REQUESTED, NO_FOLDER)
                 )
@@ -59,7 +61,8 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
             inventory.refresh(job)
             for checkpoint in store.checkpoint_urls(job.id):
                 store.save_pin(job.id, checkpoint, None if open_folder(checkpoint).size(PINNED) is None else time.time())
-        except (Unavailable, OSError) as error:  # a job can cause this, and must not prevent the restore of all others
+        except (Unavailable, OSError) as error:
+            # A job can cause this, and must not prevent the restore of all others.
             found.unreadable[job.id] = str(error)
     return replace(found, unknown=sorted(unknown))
 
@@ -77,7 +80,8 @@ def _account_for_attempts(store: SqlStore, job: Job, attempt: Attempt | None, ur
     """Skip the attempts since the backup. If there were none, let the last one end as for `keepstep down`, which costs no budget."""
     owner = read_owner(url)
     while owner and owner.job_id == job.id and (step := catch_up_job(job, attempt, owner.attempt, owner.generation, time.time())):
-        job, attempt = store.save_step(step, fence), step.attempt
+        job = store.save_step(step, fence)
+        attempt = step.attempt
     if attempt is not None and (step := begin_takedown(job, attempt, time.time())) is not None:
         job = store.save_step(step, fence)
     return job

@@ -18,14 +18,17 @@ _log = logging.getLogger(__name__)
 
 class InventoryUpdater:
     def __init__(self, store: JobStore, stored: StoredCheckpoints, folder_of: Callable[[Job], str]) -> None:
-        self._store, self._stored, self._folder_of = store, stored, folder_of
+        self._store = store
+        self._stored = stored
+        self._folder_of = folder_of
 
     def refresh(self, job: Job) -> None:
         """Update the list of the job's checkpoints. Raises Unavailable if storage does not respond."""
         listed = self._store.checkpoint_urls(job.id)
         found = self._stored.listed(self._folder_of(job), expected=bool(listed))
         own = {url: record for url, record in found.items() if record is not None and record.job_id == job.id}
-        new = [record for url, record in own.items() if url not in listed or record.ruined]  # a rollback marks it later
+        # A rollback marks it later.
+        new = [record for url, record in own.items() if url not in listed or record.ruined]
         gone = listed - found.keys()
         if new or gone:
             self._store.relist(job.id, sorted(new, key=lambda record: record.committed_at), gone)

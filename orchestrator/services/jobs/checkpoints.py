@@ -50,7 +50,8 @@ class CheckpointService(ScopedService):
         checkpoints, _ = self._queries.checkpoints(job.results_id, NEWEST, None)
         newest_by_step: dict[int, TrackedCheckpoint] = {}
         for checkpoint in checkpoints:
-            newest_by_step.setdefault(checkpoint.step, checkpoint)  # the one that the step's number means
+            # The one that the step's number means.
+            newest_by_step.setdefault(checkpoint.step, checkpoint)
         newest = find_newest_valid(job, list(newest_by_step.values()))
         if newest is None:
             raise NotFoundError("checkpoint_not_found", f"job {job.id} has no intact checkpoint; `keepstep checkpoints {job.id}` lists all")

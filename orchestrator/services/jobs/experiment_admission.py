@@ -25,14 +25,16 @@ from orchestrator.services.jobs.known_nodes import KnownNodes
 
 NOT_IN_OTHERS = ("sweep", "study", "trial", "after", "start_from")
 CODE = ("command", "env", "bundle", "inputs", "runtime")
-MAX_MEMBERS_BYTES = 16 * 1024**2  # of the specs of a sweep's active members, which the control loop holds in memory
+# Of the specs of a sweep's active members, which the control loop holds in memory.
+MAX_MEMBERS_BYTES = 16 * 1024**2
 
 
 def with_parents(spec: JobSpec, queries: JobQueries) -> JobSpec:
     """Return the spec with ids in ``after``. Only existing jobs have ids, which rules out cycles. Raises InvalidSpec."""
     after = []
     for number, each in enumerate(spec.after):
-        if (parent := queries.job(each.job, spec.project)) is None:
+        parent = queries.job(each.job, spec.project)
+        if parent is None:
             raise InvalidSpecError(FieldError(f"after.{number}.job", explain_unknown_job(each.job, spec.project)))
         if not parent.state.final and spec.start_from and spec.start_from.job in (each.job, parent.id, parent.name):
             text = f"is chosen at submit, but {parent.id} has not ended. Let it store an output, and name that in `inputs`"
@@ -45,7 +47,8 @@ def with_members_checked(spec: JobSpec, admitted: Callable[[JobSpec], JobSpec], 
     """Refuse a set whose members would be refused, or whose trials no node can run. Raises InvalidSpec."""
     if spec.sweep:
         _check_members(split_secret_values(spec)[0], spec.sweep)
-    if (study := spec.study) is None:
+    study = spec.study
+    if study is None:
         return spec
     others = tuple(
         dump_spec(_admit_compared_spec(other, spec, f"study.others.{number}.", admitted)) for number, other in enumerate(study.others)
@@ -80,9 +83,11 @@ def _check_members(spec: JobSpec, sweep: Sweep) -> None:
 
 def _admit_compared_spec(given: Mapping[str, object], study: JobSpec, prefix: str, admitted: Callable[[JobSpec], JobSpec]) -> JobSpec:
     other = _validate_spec({**given, "project": study.project}, prefix)
-    if used := [name for name in NOT_IN_OTHERS if getattr(other, name) or (name == "start_from" and study.start_from)]:
+    used = [name for name in NOT_IN_OTHERS if getattr(other, name) or (name == "start_from" and study.start_from)]
+    if used:
         raise InvalidSpecError(FieldError(prefix + used[0], "does not work in a comparison; remove it from the jobs"))
-    if both := sorted(other.env.keys() & study.secrets.keys()):
+    both = sorted(other.env.keys() & study.secrets.keys())
+    if both:
         raise InvalidSpecError(FieldError(f"{prefix}env", f"{', '.join(both)[:200]}: also in secrets; remove it from one of the two"))
     try:
         return admitted(other)
@@ -99,14 +104,16 @@ def _validate_spec(spec: dict[str, object], prefix: str) -> JobSpec:
 
 def initialize_job(job: Job, original: Job | None) -> Job:
     """Return a new job with its chain, its cost limit and its state as a set. ``original``: the job that it retries."""
-    spec, state = job.spec, None
+    spec = job.spec
+    state = None
     if spec.sweep or spec.study:
         state = ExperimentState(spec.sweep.size if spec.sweep else len(plan_study_trials(spec)))
     if original and original.set_state and _same_members(spec, original):
         state = replace(original.set_state, counts={}, ending=None)
     if state and spec.sweep:
         state = replace(state, parallel=spec.sweep.parallel)
-    limit = None if spec.max_cost is None or spec.study else CostLimit(spec.max_cost)  # in a study, it is that of the full run
+    # In a study, it is that of the full run.
+    limit = None if spec.max_cost is None or spec.study else CostLimit(spec.max_cost)
     if (
         original and not (original.spec.study or spec.study) and spec.max_cost == original.spec.max_cost
     ):  # someone may have changed the limit since
@@ -116,7 +123,9 @@ def initialize_job(job: Job, original: Job | None) -> Job:
 
 def _same_members(spec: JobSpec, original: Job) -> bool:
     """Return whether the results so far still count. Scores of other code do not, but a repaired array goes on."""
-    old, winners = original.spec, original.chain.winners  # a retry names the best member of a sweep whose output it reads
+    # A retry names the best member of a sweep whose output it reads.
+    old = original.spec
+    winners = original.chain.winners
     inputs = {
         name: source if isinstance(source, str) else source.model_copy(update={"job": winners.get(source.job, source.job)})
         for name, source in old.inputs.items()

@@ -29,7 +29,10 @@ class ReportService:
     """Expects jobs that the caller may view. Raises Unavailable."""
 
     def __init__(self, store: SqlStore, costs: CostService, measurements: MeasurementReader) -> None:
-        self._store, self._costs, self._measure, self._calls = store, costs, measurements, BoundedExecutor(16)
+        self._store = store
+        self._costs = costs
+        self._measure = measurements
+        self._calls = BoundedExecutor(16)
 
     def report(self, job: Job, limit: int) -> Report:
         """``limit``: the most members of a sweep. Raises Refused ``not_a_set``."""
@@ -55,7 +58,8 @@ class ReportService:
         metric = job.spec.sweep.metric
         ranked = self._store.sets.ranked(job.id, metric is not None and metric.goal == "maximize", limit)
         try:
-            curves, notes = self._calls.wait(self._curves, ranked[:CURVES], metric.name, limit_s=CURVES_S) if metric else {}, []
+            curves = self._calls.wait(self._curves, ranked[:CURVES], metric.name, limit_s=CURVES_S) if metric else {}
+            notes = []
         except Exception as error:  # storage drivers raise anything
             curves, notes = {}, [f"The curves are missing, because storage cannot be read: {error}"]
         costs = self._costs.sum_by_job([job.id, *(seen.member.job_id for seen in ranked)])
@@ -69,7 +73,8 @@ class ReportService:
 def describe_max_cost(spec: JobSpec, nodes: KnownNodes, costs: CostService, now: float) -> str:
     """Return in a sentence what a study costs if every trial runs into its time limit, on the dearest nodes that suit it."""
     assert spec.study is not None
-    trials, hours = [each.resources for each in plan_study_trials(spec).values()], spec.study.minutes / 60
+    trials = [each.resources for each in plan_study_trials(spec).values()]
+    hours = spec.study.minutes / 60
     gpu_hours, node_hours = (hours * sum(each.nodes * (each.gpus_per_node if gpus else 1) for each in trials) for gpus in (True, False))
     amount = f"{format_number(gpu_hours)} GPU hours" if gpu_hours else f"{format_number(node_hours)} node hours"
     rates = [

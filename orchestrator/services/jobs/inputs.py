@@ -31,12 +31,14 @@ class InputChecks:
     """``one_machine``: the nodes see the same paths as the server."""
 
     def __init__(self, roots: StorageLayout, one_machine: bool) -> None:
-        self._roots, self._one_machine = roots, one_machine
+        self._roots = roots
+        self._one_machine = one_machine
         self._calls = BoundedExecutor(16)
 
     def resolve_inputs(self, spec: JobSpec, queries: JobQueries, ownership: OwnershipService) -> JobSpec:
         """Return the spec with the id and storage of each job whose output it names. Raises InvalidSpec, Unavailable."""
-        inputs, problems = dict(spec.inputs), []
+        inputs = dict(spec.inputs)
+        problems = []
         for name, source in spec.inputs.items():
             try:
                 if isinstance(source, JobOutput):
@@ -52,7 +54,8 @@ class InputChecks:
         return spec.model_copy(update={"inputs": inputs})
 
     def _output(self, wanted: JobOutput, spec: JobSpec, queries: JobQueries) -> JobOutput:
-        if (job := queries.job(wanted.job, spec.project)) is None:
+        job = queries.job(wanted.job, spec.project)
+        if job is None:
             raise _UnusableInputError(explain_unknown_job(wanted.job, spec.project))
         if job.set_state is not None and not (job.spec.sweep and job.spec.sweep.metric):
             raise _UnusableInputError(f"{job.kind} {job.id} has no best member, because it has no sweep.metric; name one of its members")

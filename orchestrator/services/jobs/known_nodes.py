@@ -17,7 +17,8 @@ FRESH_S = 5.0  # so that a burst of submits reads the nodes once
 
 class KnownNodes:
     def __init__(self, store: SqlStore, clock: WallClock) -> None:
-        self._store, self._clock = store, clock
+        self._store = store
+        self._clock = clock
         self._read: tuple[float, NodePool] = 0.0, NodePool(())
 
     def all(self) -> list[Node]:
@@ -31,7 +32,8 @@ class KnownNodes:
 
     def never_fit(self, resources: Resources) -> WaitExplanation | None:
         """Return why the nodes cannot run a job; None if they can, or if the server has not seen any yet. Raises Unavailable."""
-        (at, pool), now = self._read, self._clock.now()
+        (at, pool) = self._read
+        now = self._clock.now()
         if abs(now - at) < FRESH_S and explain_unschedulable(resources, pool) is None:
             return None
         nodes = self.all()

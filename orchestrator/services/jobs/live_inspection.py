@@ -34,11 +34,14 @@ class LiveJobService:
     """Acts for the principal of ``service``. Calls about an open command raise NotFound ``exec_not_found``."""
 
     def __init__(self, service: JobService, groups: GroupBackend, clock: WallClock) -> None:
-        self._service, self._groups, self._clock = service, groups, clock
+        self._service = service
+        self._groups = groups
+        self._clock = clock
 
     def stacks(self, ref: str) -> dict[str, list[int]]:
         """Return each stack with the ranks that have it. Raises NotFound, Refused ``job_not_running``, ``ambiguous_name``."""
-        job, merged = self._running(ref), dict[str, list[int]]()
+        job = self._running(ref)
+        merged = dict[str, list[int]]()
         with _translate_refusal(lambda why: RefusedError("job_not_running", why)):
             stacks = validate_response(dict[int, LongText], self._groups.stacks(job.id, job.attempt))
             for rank, text in sorted(stacks.items()):
@@ -49,14 +52,16 @@ class LiveJobService:
         """Record a command, and return the job and the command's id. It starts with the first ``read`` or ``write``.
 
         Raises like ``stacks``, and Refused ``rank_out_of_range``, ``exec_not_possible``."""
-        job, token = self._running(ref), secrets.token_hex(16)
+        job = self._running(ref)
+        token = secrets.token_hex(16)
         if rank >= job.spec.resources.world_size:
             raise RefusedError("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {job.spec.resources.world_size - 1}, not {rank}")
         by_admin = self._service.principal.may(Permission.ADMINISTER)
         with _translate_refusal(lambda why: RefusedError("exec_not_possible", why)):
             answer = self._groups.open_exec(job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal, by_admin))
             node, masked = validate_response(tuple[int, LongText], answer)
-            if not _is_masked_form(shlex.split(masked), command):  # the event and the audit log show it as the user's
+            # The event and the audit log show it as the user's.
+            if not _is_masked_form(shlex.split(masked), command):
                 raise ValueError("the job answered with another command than yours, so KeepStep did not start it")
         what = f"ran a command beside rank {rank}: {masked[:RECORDED]}" if command else f"opened a shell beside rank {rank}"
         text = f"{self._service.principal.who} {what}" + (f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else "")
@@ -79,7 +84,8 @@ class LiveJobService:
         self._call(None, ref, exec_id, "end_exec")
 
     def _call(self, answer_type: type | None, ref: str, exec_id: str, method: str, *arguments: object) -> Any:
-        job, place = self._service.job(ref), _EXEC_ID.fullmatch(exec_id)
+        job = self._service.job(ref)
+        place = _EXEC_ID.fullmatch(exec_id)
         if place is None:
             raise NotFoundError(
                 "exec_not_found", f"job {job.id} has no command with the id {exec_id!r}; use the id that you got at its start"

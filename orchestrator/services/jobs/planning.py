@@ -45,14 +45,18 @@ class JobPlanner(ScopedService):
         Raises InvalidSpec, Refused ``storage_unusable``.
         """
         spec = self._validator.admit(spec)
-        world, now = self._observer.world(None), self._clock.now()
+        world = self._observer.world(None)
+        now = self._clock.now()
         projects = self._store.projects.all()
-        world = replace(world, rules=replace(world.rules, projects=projects))  # the observer reads none while no job is active
+        # The observer reads none while no job is active.
+        world = replace(world, rules=replace(world.rules, projects=projects))
         world = apply_cordons(with_newest_reports(world), self._store.nodes.records(), now)
         new = initialize_job(new_job(PLANNED_JOB_ID, split_secret_values(spec)[0], now, project=spec.project), None)
         if spec.after and (new := chains.decide_chained_job(new, self._store.sets.parents([new]), now).job).chain.awaits:
             return WaitExplanation(Reason(new.reason), new.message)
-        if held := find_hold(new, {}, projects, now):
+        held = find_hold(new, {}, projects, now)
+        if held:
             return WaitExplanation(held.reason, f"it would be suspended, because {held.why}; {held.remedy}")
-        with self._planning:  # this only computes, so several at once would just slow other requests
+        # This only computes, so several at once would just slow other requests.
+        with self._planning:
             return decide_queue(world, [*filter(is_waiting_for_nodes, world.jobs), new], now).answers[new.id]

@@ -29,7 +29,9 @@ class ProfileService(ScopedService):
     """``folder_of`` returns the URL of a job's folder. Reading raises OSError if storage fails."""
 
     def __init__(self, groups: GroupBackend, clock: WallClock, folder_of: Callable[[Job], str]) -> None:
-        self._groups, self._clock, self._folder_of = groups, clock, folder_of
+        self._groups = groups
+        self._clock = clock
+        self._folder_of = folder_of
 
     def start(self, job: Job, rank: int) -> Profile:
         """Ask a rank for a trace of its next steps. Raises Refused ``job_not_running``, ``rank_out_of_range``, ``profile_not_possible``."""
@@ -65,12 +67,14 @@ class ProfileService(ScopedService):
         if not all(0 <= (number or 0) < 2**53 for number in (found.rank, found.generation, found.steps, found.bytes)):
             return None
         if found.state is ProfileState.RUNNING and (job.state is not JobState.RUNNING or job.generation > found.generation):
-            return replace(found, state=ProfileState.FAILED, problem=INTERRUPTED)  # its agent may have died too
+            # Its agent may have died too.
+            return replace(found, state=ProfileState.FAILED, problem=INTERRUPTED)
         return found
 
     def get(self, job: Job, profile_id: str) -> Profile:
         """Return a profile. Raises NotFound ``profile_not_found``."""
-        if (found := self.find(job, profile_id)) is None:
+        found = self.find(job, profile_id)
+        if found is None:
             raise NotFoundError(
                 "profile_not_found", f"job {job.id} has no profile {profile_id!r}; `keepstep profile {job.id} --list` lists them"
             )
@@ -78,12 +82,14 @@ class ProfileService(ScopedService):
 
     def trace(self, job: Job, profile_id: str) -> tuple[str, ArchiveStream]:
         """Return the name and the contents of a trace. Raises NotFound, Refused ``profile_not_ready``."""
-        found, folder = self.get(job, profile_id), self._folder(job)
+        found = self.get(job, profile_id)
+        folder = self._folder(job)
         if found.file is None:
             raise RefusedError(
                 "profile_not_ready", f"profile {found.id} has no trace: {found.problem or 'it is still running. Try again later'}"
             )
-        if (size := next((file.size for file in folder.files() if file.name == found.file), None)) is None:
+        size = next((file.size for file in folder.files() if file.name == found.file), None)
+        if size is None:
             raise NotFoundError("profile_not_found", f"the trace of profile {found.id} was removed from storage. Take a new profile")
 
         def chunks(name: str) -> Generator[bytes]:

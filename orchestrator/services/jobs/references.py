@@ -49,7 +49,8 @@ class DataReferences(ScopedService):
     """Every method can raise Unavailable. Those that ask about needed data raise Refused ``checkpoint_in_use`` or ``input_in_use``."""
 
     def __init__(self, store: SqlStore, roots: StorageLayout) -> None:
-        self._store, self._roots = store, roots
+        self._store = store
+        self._roots = roots
         self._calls = BoundedExecutor(64)
 
     def resolve_paths(self, paths: Iterable[tuple[ReferenceKind, str]]) -> set[DataReference]:
@@ -59,7 +60,8 @@ class DataReferences(ScopedService):
             try:
                 references |= self._calls.wait(self._resolve_path, kind, url, limit_s=ANSWER_S)
             except TimeoutError as error:
-                _log.warning("storage: %s does not respond: %s", url, error)  # the path may be another project's
+                # The path may be another project's.
+                _log.warning("storage: %s does not respond: %s", url, error)
                 raise Unavailable(f"storage: a path in a job's {kind} does not respond; the server's log names it") from error
         return references
 
@@ -67,12 +69,15 @@ class DataReferences(ScopedService):
         return {reference for place in _trace_path(url) for reference in self._find_sources(kind, place)}
 
     def _find_sources(self, kind: ReferenceKind, place: str) -> Iterator[DataReference]:
-        if names := _split_below(place, self._roots.uploads):
+        names = _split_below(place, self._roots.uploads)
+        if names:
             yield DataReference(kind, SCHEME + names[0])
-        if names := _split_below(place, self._roots.bundles):
+        names = _split_below(place, self._roots.bundles)
+        if names:
             yield DataReference(ReferenceKind.BUNDLE, names[0].removesuffix(".zip"))
         for owner in self._store.references.read_definitions(JOB_ID.findall(place)):
-            if not self.principal.may(Permission.RUN, owner.project):  # a stranger must not be able to block a deletion
+            # A stranger must not be able to block a deletion.
+            if not self.principal.may(Permission.RUN, owner.project):
                 continue
             names = _split_below(place, storage_url(owner.id, owner.spec, self._roots))
             if names is not None:
@@ -81,7 +86,8 @@ class DataReferences(ScopedService):
     def refuse_nested_storage(self, spec: JobSpec) -> None:
         """Raise InvalidSpec if the job would store its files inside the folder of another job or an upload."""
         storages = [(kind, url) for kind, url in list_paths(spec, None) if kind is ReferenceKind.STORAGE]
-        if nested := self.resolve_paths(storages):
+        nested = self.resolve_paths(storages)
+        if nested:
             source = min(reference.source for reference in nested)
             text = f"is inside the folder of {source}, and would be deleted with it; choose a place outside that folder"
             raise InvalidSpecError(FieldError("checkpoint.storage", text))
@@ -203,4 +209,5 @@ def _trace_path(url: str) -> list[str]:
 
 
 def _join_path(folder: str, rest: str) -> str:
-    return os.path.normpath(Path(folder, rest)).replace("//", "/")  # normpath keeps two leading slashes
+    # Normpath keeps two leading slashes.
+    return os.path.normpath(Path(folder, rest)).replace("//", "/")

@@ -49,21 +49,25 @@ class RetentionLoop:
         self._store = store
         self._bundles = bundles
         self._clock = clock
-        self._uploads, self._leads, self._keep_days = uploads, leads, keep_days
+        self._uploads = uploads
+        self._leads = leads
+        self._keep_days = keep_days
         self._stopping = threading.Event()
 
     def once(self) -> None:
         """Delete everything that is due. Raises Unavailable, OSError."""
         if not self._leads():
             return
-        now = min(self._clock.now(), time.time())  # if the clock was ahead at the start, new jobs must not count as old
+        # If the clock was ahead at the start, new jobs must not count as old.
+        now = min(self._clock.now(), time.time())
         self._delete_jobs(self._store.being_deleted(), "its deletion was interrupted")
         if self._keep_days is not None:
             old = self._store.ended_before(now - self._keep_days * DAY, BATCH)
             self._delete_jobs(old, f"it ended more than {self._keep_days:g} days ago")
         self._bundles.remove_parts(now - UNUSED_S)
         list_needed = self._references.list_needed_sources
-        stored = self._bundles.older_than(now - UNUSED_S)  # before reading the jobs, because a submit renews its bundle
+        # Before reading the jobs, because a submit renews its bundle.
+        stored = self._bundles.older_than(now - UNUSED_S)
         for sha in sorted(stored - list_needed()) if stored else ():
             # Check again: a new job may use a bundle that could not be renewed.
             if sha not in list_needed() and self._bundles.remove_older(sha, now - UNUSED_S):

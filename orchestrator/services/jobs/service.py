@@ -156,7 +156,8 @@ class JobService(ScopedService):
                     raise RefusedError("limit_already_spent", f"{text}; give more than both", "max_cost")
             text = f"{self.principal.who} set max_cost to {'none' if amount is None else format_money(amount, self._costs.currency)}"
             event = JobEvent(job.id, self._clock.now(), str(EventReason.COST_LIMIT_CHANGED), text)
-            if saved := self._store.limits.save(job, None if amount is None else CostLimit(amount), [event]):
+            saved = self._store.limits.save(job, None if amount is None else CostLimit(amount), [event])
+            if saved:
                 self.principal.audit(detail=text)
                 log_events(event)
                 self._wake.set()

@@ -25,7 +25,8 @@ NEWEST = 200  # how many checkpoints to search for an intact one
 
 class OriginResolver:
     def __init__(self, queries: JobQueries, inventory: InventoryUpdater) -> None:
-        self._queries, self._inventory = queries, inventory
+        self._queries = queries
+        self._inventory = inventory
 
     def find_retry_origin(self, parent: Job, step: int | None) -> Origin | None:
         """Return the checkpoint of ``step``, or the newest intact one that NaN has not ruined. If there is none, return the one that
@@ -104,7 +105,8 @@ def find_origin_at_path(spec: JobSpec, project: Project, bundle_url: str | None,
     """Return the checkpoint at ``start_from.path``. The nodes verify its checksums when they read it. Raises InvalidSpec, Unavailable."""
     assert spec.start_from is not None
     path = spec.start_from.path or ""
-    url, remedy = path.rstrip("/") or "/", "The server and all nodes must be able to read it"
+    url = path.rstrip("/") or "/"
+    remedy = "The server and all nodes must be able to read it"
     if spec.start_from.in_working_dir:
         if bundle_url is None:
             raise _refusal("path", f"{path} is relative, but the job has no working_dir; set working_dir, or use an absolute path or a URL")

@@ -85,8 +85,10 @@ class SubmissionService(ScopedService):
         without secret values. Raises KeyReused, InvalidSpec, Refused ``bundle_not_found``, ``storage_unusable``, ``secrets_locked``."""
         chosen = list_unset_fields(spec)
         spec = self._validator.admit(spec)
-        origin, now = self._validator.starts_from(spec, planning=False), self._clock.now()
-        self._validator.check_bundle(spec)  # last, because older clients upload the code when nothing else is wrong
+        origin = self._validator.starts_from(spec, planning=False)
+        now = self._clock.now()
+        # Last, because older clients upload the code when nothing else is wrong.
+        self._validator.check_bundle(spec)
         spec, values = split_secret_values(spec)
         job = new_job(self._new_id(), spec, now, origin=origin, chosen=chosen)
         where = "" if origin is None else f"; starts {_describe_origin(origin)}"
@@ -113,10 +115,12 @@ class SubmissionService(ScopedService):
         spec, new = split_secret_values(with_changes(spec, changes)) if changes else (spec, {})
         chosen = list_unset_fields(spec)
         spec = spec.model_copy(update={"project": spec.project or parent.project})
-        if not parent.chain.awaits and spec.after == parent.spec.after:  # they have ended, and may be deleted by now
+        # They have ended, and may be deleted by now.
+        if not parent.chain.awaits and spec.after == parent.spec.after:
             spec = spec.model_copy(update={"after": ()})
         spec = self._validator.admit(spec, new_storage=spec.checkpoint.storage != parent.spec.checkpoint.storage)
-        origin, now = self._origins.find_retry_origin(parent, step), self._clock.now()
+        origin = self._origins.find_retry_origin(parent, step)
+        now = self._clock.now()
         if spec.bundle != parent.spec.bundle or spec.study:
             self._validator.check_bundle(spec)
         job = initialize_job(new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen), parent)
@@ -131,7 +135,8 @@ class SubmissionService(ScopedService):
         changed = f"; changed: {', '.join(sorted(changes))[:300]}" if changes else ""
         event = JobEvent(job.id, now, str(Reason.SUBMITTED), f"submitted as a retry of job {parent.id}; starts {where}{changed}")
         request = dump_spec(spec)
-        request["resources"] |= dict.fromkeys(reopen_resources(spec, chosen).resources.left_open)  # they change with the nodes
+        # They change with the nodes.
+        request["resources"] |= dict.fromkeys(reopen_resources(spec, chosen).resources.left_open)
         asked = hashlib.sha256(json.dumps(["retry", parent.id, step, request], sort_keys=True).encode()).hexdigest()
         try:
             sealed = self._secrets.merge(parent, spec.secrets, new)
@@ -153,16 +158,19 @@ class SubmissionService(ScopedService):
         warnings = self._validator.check_script(job.spec)
         by_path = self._validator.resolve_paths(job)
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
-        key = key and (key if self.principal.token is None else f"{self.principal.user} {key}")  # keys have no spaces
+        # Keys have no spaces.
+        key = key and (key if self.principal.token is None else f"{self.principal.user} {key}")
         for spec in with_compared_specs(job.spec):
             self._ownership.used_by(spec, job.project)
         if job.parent is not None:
-            self._choose_user(job)  # now, because the parent shows who wrote the code, and it may be deleted soon
+            # Now, because the parent shows who wrote the code, and it may be deleted soon.
+            self._choose_user(job)
         unfit = self._known_nodes.never_fit(job.spec.resources)
         limits = None if self.principal.is_admin else self.user_limits
         try:
             saved, created = self._store.add_job(job, event, key, asked, sealed, by_path, limits)
-            self.principal.require(saved.project)  # the user may have left it since the key's first use
+            # The user may have left it since the key's first use.
+            self.principal.require(saved.project)
             same = created or self._secrets.same(saved.id, sealed)
         except Locked as error:
             text = f"an earlier request created this job, but its secrets cannot be compared with yours: {error}"
@@ -184,7 +192,8 @@ class SubmissionService(ScopedService):
         if created:
             log_events(event)
         self._wake.set()
-        if created and unfit is not None:  # the next pass saves this reason, but the submitter may not look again
+        # The next pass saves this reason, but the submitter may not look again.
+        if created and unfit is not None:
             saved = replace(saved, reason=str(unfit.reason), message=unfit.message)
         return saved, created
 

@@ -22,28 +22,34 @@ from orchestrator.services.notifications.receivers import ReceiverService
 from workers.system.background import background_loop, start_thread
 
 _log = logging.getLogger(__name__)
-POLL_S, AFTER_ERROR_S = 2.0, 20.0
+POLL_S = 2.0
+AFTER_ERROR_S = 20.0
 
 
 class NotificationDispatcher:
     """``fence`` returns this server's fence, or None if it does not lead."""
 
     def __init__(self, outbox: SqlOutbox, targets: ReceiverService, clock: WallClock, fence: Callable[[], int | None]) -> None:
-        self._outbox, self._targets, self._clock, self._fence = outbox, targets, clock, fence
+        self._outbox = outbox
+        self._targets = targets
+        self._clock = clock
+        self._fence = fence
         self._stopping = threading.Event()
         self._busy: dict[int | None, Future[None]] = {}  # by target
         self._setting_saved_with: int | None = None  # a fence
 
     def once(self) -> list[Future[None]]:
         """Start to send to each target that is due, and return these calls. Raises Unavailable, LeaseLost."""
-        if (fence := self._fence()) is None:
+        fence = self._fence()
+        if fence is None:
             return []
         if fence != self._setting_saved_with:
             self._outbox.save_setting(self._setting(), fence)
             self._setting_saved_with = fence
         self._outbox.distribute(fence)
         self._busy = {key: call for key, call in self._busy.items() if not call.done()}
-        idle, now = self._outbox.waiting().keys() - self._busy.keys(), self._clock.now()
+        idle = self._outbox.waiting().keys() - self._busy.keys()
+        now = self._clock.now()
         due = [target for target in self._outbox.targets() if target.id in idle and target.health.is_due(now)] if idle else []
         for target in due:
             self._busy[target.id] = start_thread(self._serve, target, fence)
@@ -73,7 +79,8 @@ class NotificationDispatcher:
                 if self._stopping.is_set() or self._fence() != fence:
                     return
                 notice = digest.notice
-                if (now := self._clock.now()) - max(part.at for part in digest.parts) > GIVE_UP_S:
+                now = self._clock.now()
+                if now - max(part.at for part in digest.parts) > GIVE_UP_S:
                     cause = target.health.error if target.health.failures else "a notice could not be sent for a day"
                     result = DeliveryResult(now, cause, is_final=True)
                 else:

@@ -28,8 +28,12 @@ class ReceiverService(ScopedService):
     """``webhook_url``: the setting. Every method can raise Unavailable, and those that take a name NotFound ``target_not_found``."""
 
     def __init__(self, outbox: SqlOutbox, vault: FernetVault, clock: WallClock, webhook_url: str | None) -> None:
-        self._outbox, self._vault, self._clock, self.webhook_url = outbox, vault, clock, webhook_url
-        self._calls: dict[int | None, BoundedExecutor] = {}  # by target, so that one that hangs uses up no threads of others
+        self._outbox = outbox
+        self._vault = vault
+        self._clock = clock
+        self.webhook_url = webhook_url
+        # By target, so that one that hangs uses up no threads of others.
+        self._calls: dict[int | None, BoundedExecutor] = {}
 
     def all(self) -> list[NotificationReceiver]:
         return self._outbox.targets()

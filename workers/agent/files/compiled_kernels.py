@@ -33,7 +33,8 @@ class CompiledKernels:
         self._closed = False
         self._seen: FileStamps = {}  # at the last scan
         self._whole: FileStamps = {}  # files whose writer has certainly finished
-        self._stored: tuple[int, FileStamps] | None = None  # position and content of the last archive
+        # Position and content of the last archive.
+        self._stored: tuple[int, FileStamps] | None = None
         self._prepared = -1  # generation
 
     async def prepare(self, generation: int) -> None:
@@ -41,7 +42,8 @@ class CompiledKernels:
         if generation > self._prepared:
             self._prepared = generation
             if generation > 0 or self._context.spec.attempt > 1:
-                with contextlib.suppress(Exception):  # storage libraries raise many types, and checkpoints report an outage
+                # Storage libraries raise many types, and checkpoints report an outage.
+                with contextlib.suppress(Exception):
                     await run_in_thread(self._prepare, limit_s=FETCH_S)
 
     async def keep(self) -> None:
@@ -71,9 +73,12 @@ class CompiledKernels:
         return bool(reports) and all(report.ended_at is None for report in reports)
 
     def _prepare(self) -> None:
-        tmp, url = self._context.tmp, self._context.spec.storage_url
-        found, self._seen = kernel_cache.scan_kernel_cache(tmp), {}
-        for path, info in found.items():  # PyTorch would load what a killed compiler has left, and fail at every start
+        tmp = self._context.tmp
+        url = self._context.spec.storage_url
+        found = kernel_cache.scan_kernel_cache(tmp)
+        self._seen = {}
+        # PyTorch would load what a killed compiler has left, and fail at every start.
+        for path, info in found.items():
             if path.endswith(kernel_cache.NATIVE) and self._whole.get(path) != file_stamp(info):
                 folder, name = locate_file(LocalFolder(tmp, tmp), path)
                 folder.remove(name)
@@ -86,15 +91,19 @@ class CompiledKernels:
                 self._whole = {path: file_stamp(info) for path, info in kernel_cache.scan_kernel_cache(tmp).items()}
 
     def _store(self) -> None:
-        ranks, generation = self._ranks, self._ranks.generation
+        ranks = self._ranks
+        generation = self._ranks.generation
         found = kernel_cache.scan_kernel_cache(self._context.tmp)
-        before, self._seen = self._seen, {path: file_stamp(info) for path, info in found.items()}
+        before = self._seen
+        self._seen = {path: file_stamp(info) for path, info in found.items()}
         resting = {path: now for path, now in self._seen.items() if before.get(path) == now}
         if resting.items() - self._whole.items():
             writing = inodes_being_written(list_group_processes(self._context.spec.job_id))
-            if not self._all_run() or ranks.generation != generation:  # a killed writer has closed its file too
+            # A killed writer has closed its file too.
+            if not self._all_run() or ranks.generation != generation:
                 return
-            if any(map(is_exiting, ranks.pids().values())):  # its launcher has not reported that yet
+            # Its launcher has not reported that yet.
+            if any(map(is_exiting, ranks.pids().values())):
                 return
             self._whole |= {path: now for path, now in resting.items() if found[path].st_ino not in writing}
         wanted = {path: now for path, now in self._seen.items() if kernel_cache.is_portable(path)}

@@ -52,7 +52,8 @@ class FolderWatch:
         make_private(self._context.tmp)
 
     def hold(self) -> None:
-        shm, tmp = self._context.shm, self._context.tmp
+        shm = self._context.shm
+        tmp = self._context.tmp
         self._held.hold(shm, shm.parent, tmp, self._tmp_root, user_folder(USERS_TMP), user_folder(LINKS))
 
     def close(self) -> None:
@@ -77,7 +78,8 @@ class FolderWatch:
 
     def find_cleaned(self, *expected: Path) -> Path | None:
         """Return a folder that is gone, or that lacks files. ``expected``: files in shared memory, besides the ranks' own."""
-        ranks, removed = self._ranks, self._held.list_removed()
+        ranks = self._ranks
+        removed = self._held.list_removed()
         lacks_files = not all(map(os.path.lexists, (*expected, *ranks.list_status_pages())))
         if self._context.shm in removed or lacks_files or os.path.lexists(self._files.slots_replaced()):
             return self._context.shm

@@ -33,14 +33,18 @@ from workers.storage.owner import NotMounted
 from workers.system.background import start_thread
 from workers.system.processes import inodes_being_written, list_group_processes
 
-LOGS_S, FILES_S = 2.0, 5.0  # between copies while ranks run
-WATCH_S = 0.5  # between looks at the script's own checkpoints, and at the files that a restart may overwrite
+# Between copies while ranks run.
+LOGS_S = 2.0
+FILES_S = 5.0
+# Between looks at the script's own checkpoints, and at the files that a restart may overwrite.
+WATCH_S = 0.5
 WATCH_SHARE = 0.2  # of the time, at most
 QUICK_S = 0.1  # the longest that a recovery from KeepStep's state waits for copies
 QUICK_OUTSIDE_S = 1.0  # in addition, if it has to search places outside the job's folder
 STALL_S = 20.0  # without progress, while ranks wait for their restart
 PATIENT_STALL_S = 120.0  # the same when no rank waits
-STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)  # between attempts to store files. If outputs still fail, the ranks have to run again
+# Between attempts to store files. If outputs still fail, the ranks have to run again.
+STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)
 
 
 class JobFileManager:
@@ -50,15 +54,18 @@ class JobFileManager:
         self, context: NodeContext, environment: JobEnvironment, ranks: RankProcesses, find_parent_url: Callable[[], str | None]
     ) -> None:
         self._find_parent_url = find_parent_url
-        self._restart: RestartFiles | None = None  # of the newest generation that this node has prepared
+        # Of the newest generation that this node has prepared.
+        self._restart: RestartFiles | None = None
         self._context = context
         self._environment = environment
         self._ranks = ranks
         self._loop = asyncio.get_running_loop()
-        self._logs, self._home = ranks.remote_logs, context.home
+        self._logs = ranks.remote_logs
+        self._home = context.home
         self._mirror = FileMirror(context.home, context.spec.storage_url, self._say) if self._logs else None
         self._tasks: dict[tuple[str, int], asyncio.Task[Any]] = {}  # by kind and generation
-        self._attempt, self._progress_at = context.spec.attempt, 0.0
+        self._attempt = context.spec.attempt
+        self._progress_at = 0.0
 
     def start(self) -> None:
         """Begin to copy logs and files regularly, if the storage is an object store."""
@@ -69,7 +76,8 @@ class JobFileManager:
     @property
     def copying(self) -> bool:
         """Whether the end or the start of a generation has to wait for files."""
-        prepares = any(kind == "prepare" and of > self._ranks.generation for kind, of in self._tasks)  # until the launch that follows
+        # Until the launch that follows.
+        prepares = any(kind == "prepare" and of > self._ranks.generation for kind, of in self._tasks)
         return prepares or any(kind == "stop" and not task.done() for (kind, _), task in self._tasks.items())
 
     @property
@@ -149,7 +157,8 @@ class JobFileManager:
             return True
         try:
             await self._watched(partial(restart.choose_checkpoint, spec.restart.resume, self._find_parent_url), PATIENT_STALL_S)
-            if self._mirror is not None and len(spec.nodes) > 1:  # the other nodes need what was put back
+            # The other nodes need what was put back.
+            if self._mirror is not None and len(spec.nodes) > 1:
                 await self._watched(partial(self._mirror.push, (self._attempt, restart.order.generation)), PATIENT_STALL_S)
         except Exception as error:
             self._say(f"the ranks wait, because KeepStep cannot prepare the checkpoint of restart.resume.when: {_summarize_error(error)}")
@@ -183,7 +192,8 @@ class JobFileManager:
 
     async def share(self, generation: int) -> OutputsResult:
         """Copy the files of ranks that have succeeded to storage, where the node that stores the outputs finds them."""
-        if (mirror := self._mirror) is None:
+        mirror = self._mirror
+        if mirror is None:
             return OutputsResult(generation)
 
         def work(tick: TickCallback) -> None:
@@ -203,7 +213,8 @@ class JobFileManager:
                 self._mirror.pull(tick, [f"work/{path}" for path in spec.outputs.values()])
                 if any(output.has_links or not output.files for output in list_outputs(spec, self._home).values()):
                     self._mirror.pull(tick, SCRIPT_TOPS)  # a link may lead to another node's files
-            if left_out := store_outputs(spec, generation, self._home, tick):
+            left_out = store_outputs(spec, generation, self._home, tick)
+            if left_out:
                 why = "they are pipes, or links that are broken, circular, or lead out of the job's folders"
                 self._say(f"the outputs lack {format_file_names(left_out)}, because {why}. Let the script copy what you need")
 
@@ -238,7 +249,8 @@ class JobFileManager:
 
     async def _retried(self, work: Callable[[TickCallback], object], *, outlasts_outage: bool = True) -> None:
         """Try ``work`` again after each of STORE_PAUSES_S, then raise its error. ``outlasts_outage``: tries in an outage don't count."""
-        pauses, probe = list(STORE_PAUSES_S), self._context.storage.writing
+        pauses = list(STORE_PAUSES_S)
+        probe = self._context.storage.writing
         while True:
             try:
                 return await self._watched(work, PATIENT_STALL_S)
@@ -264,7 +276,8 @@ class JobFileManager:
         return True
 
     async def _copy_rest(self) -> None:
-        if restart := self._current_restart:
+        restart = self._current_restart
+        if restart:
             await self._try_keeping(restart.finish, STALL_S)
         if self._mirror is None:
             return
@@ -276,7 +289,8 @@ class JobFileManager:
     async def _retry_rest(self, push: Callable[[TickCallback], object]) -> None:
         """The script's files may be its only state. Logs are not worth keeping GPUs through a long outage."""
         logs = self._retried(self._upload_last_logs, outlasts_outage=False)
-        await asyncio.gather(self._retried(push), logs, return_exceptions=True)  # the first error was reported
+        # The first error was reported.
+        await asyncio.gather(self._retried(push), logs, return_exceptions=True)
 
     def _upload_last_logs(self, tick: TickCallback) -> None:
         assert self._logs is not None
@@ -298,7 +312,8 @@ class JobFileManager:
     async def _repeat(self, pause_s: float, what: str, work: Callable[[TickCallback], object]) -> None:
         while True:
             await asyncio.sleep(pause_s)
-            await self._try(what, work, None)  # no limit, or threads would pile up behind one that hangs
+            # No limit, or threads would pile up behind one that hangs.
+            await self._try(what, work, None)
 
     async def _try(self, what: str, work: Callable[[TickCallback], object], stall_s: float | None) -> bool:
         try:
@@ -312,7 +327,8 @@ class JobFileManager:
 
     async def _watched(self, work: Callable[[TickCallback], object], stall_s: float | None) -> None:
         """Run ``work`` in a thread. Raises TimeoutError after ``stall_s`` in which no work made progress; one may wait for another."""
-        abandoned, started = False, time.monotonic()
+        abandoned = False
+        started = time.monotonic()
 
         def tick() -> None:
             if abandoned:
@@ -346,7 +362,8 @@ class JobFileManager:
 
     def _say(self, text: str, reason: EventReason = EventReason.RECORD_INCOMPLETE) -> None:
         """Record an event once. Works from any thread."""
-        text = text.encode(errors="backslashreplace").decode()  # the job chooses the names of its files
+        # The job chooses the names of its files.
+        text = text.encode(errors="backslashreplace").decode()
         rank = next(iter(self._context.all_ranks), 0)
         if self._context.notes.add_once(rank, reason, text):
             self._loop.call_soon_threadsafe(self._context.notify_change)

@@ -95,7 +95,8 @@ class RestartFiles:
     def skip_checkpoint(self, resume: ResumePolicy, tick: TickCallback) -> None:
         """Only follow the saves, in case a later training has no snapshots."""
         own = ScriptCheckpoints(self._files, resume.when, self._say)
-        own.save(replace(own.record, has_started=True))  # or a later start of a retry would fetch its parent's older checkpoint
+        # Or a later start of a retry would fetch its parent's older checkpoint.
+        own.save(replace(own.record, has_started=True))
         self._start_watch(own, ResumeChoice())
         text = "starts without restart.resume.args, because each of its trainings so far has had snapshots"
         self._say(f"generation {self.order.generation} {text}", EventReason.RESTORING)
@@ -108,12 +109,14 @@ class RestartFiles:
     def _inherit(self, own: ScriptCheckpoints, parent_url: str, tick: TickCallback) -> None:
         with self._open_parent(parent_url, own.when, tick) as home:
             parent = ScriptCheckpoints(ScriptFiles(home, reaches_outside=not self._spec.in_container), own.when, self._say)
-            if copied := own.inherit(parent, tick):
+            copied = own.inherit(parent, tick)
+            if copied:
                 self._say(f"KeepStep copied {copied.path} from {parent_url.rpartition('/')[2]}", EventReason.RESTORING)
 
     @contextlib.contextmanager
     def _open_parent(self, url: str, when: str, tick: TickCallback) -> Iterator[Path]:
-        if home := local_path(url):
+        home = local_path(url)
+        if home:
             yield home
             return
         with tempfile.TemporaryDirectory(dir=self._context.tmp) as folder:
@@ -163,7 +166,8 @@ class RestartFiles:
     def publish_open_files(self, writing: Callable[[], Mapping[int, Path] | None], tick: TickCallback) -> None:
         """Tell the node that follows the saves what this one is writing. After a rank has died, the last list stays."""
         assert self._spec.restart.resume is not None
-        if (busy := writing()) is None:
+        busy = writing()
+        if busy is None:
             return
         parts = Path(self._spec.restart.resume.when.replace(SAVED_PREFIX, "../saved/")).parts
         top = self._files.resolve(Path(self._files.home, "work", *takewhile(lambda part: not glob.has_magic(part), parts))) or OUTSIDE

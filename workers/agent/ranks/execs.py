@@ -62,7 +62,8 @@ class ExecManager:
     def end(self, token: str) -> None:
         if self._orders.pop(token, None) is not None:
             self._leases.pop(token).cancel()
-        if (running := self._started.pop(token, None)) is not None:
+        running = self._started.pop(token, None)
+        if running is not None:
             running.end()
 
     def close(self) -> None:
@@ -80,7 +81,8 @@ class ExecManager:
         self._leases[token] = asyncio.get_running_loop().call_later(LEASE_S, self.end, token)
 
     def _running(self, token: str) -> _ExecSession:
-        if (order := self._orders.get(token)) is None:
+        order = self._orders.get(token)
+        if order is None:
             raise ValueError(GONE)
         self._renew(token)
         if token not in self._started:
@@ -95,8 +97,11 @@ class _ExecSession:
     """A started command. With a terminal, it has one stream of output, otherwise two."""
 
     def __init__(self, order: ExecOrder, launcher: LauncherClient, mask: SecretMask, env: dict[str, str]) -> None:
-        self._reading, self._writing = asyncio.Lock(), asyncio.Lock()
-        self._accepted, self._last, self._ended = 0, ExecOutput(-1), False
+        self._reading = asyncio.Lock()
+        self._writing = asyncio.Lock()
+        self._accepted = 0
+        self._last = ExecOutput(-1)
+        self._ended = False
         self._exit_code: int | None = None
         self._has_terminal = order.terminal is not None
         self._why_cut_short = b""
@@ -130,7 +135,8 @@ class _ExecSession:
     async def _feed(self, given: ExecInput) -> None:
         if given.offset > self._accepted:
             raise ValueError(f"offset: is {given.offset}, but the command has only got {self._accepted} bytes; continue from there")
-        if rest := given.data[self._accepted - given.offset :]:
+        rest = given.data[self._accepted - given.offset :]
+        if rest:
             try:
                 await _wait_until_ready([self._stdin.fileno()], write=True)
                 self._accepted += self._stdin.write(rest) or 0
@@ -206,7 +212,9 @@ def _open_terminal(size: Terminal) -> tuple[list[int], list[int]]:
 
 
 def _open_pipes() -> tuple[list[int], list[int]]:
-    stdin, stdout, stderr = os.pipe(), os.pipe(), os.pipe()
+    stdin = os.pipe()
+    stdout = os.pipe()
+    stderr = os.pipe()
     return [stdin[1], stdout[0], stderr[0]], [stdin[0], stdout[1], stderr[1]]
 
 
@@ -228,7 +236,8 @@ def _read_available(file: FileIO) -> bytes:
 
 async def _wait_until_ready(fds: list[int], write: bool = False) -> None:
     """Wait until one of the files can be read or written, at most WAIT_S."""
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
     add, remove = (loop.add_writer, loop.remove_writer) if write else (loop.add_reader, loop.remove_reader)
     for fd in fds:
         add(fd, ready.set)

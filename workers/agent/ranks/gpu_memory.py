@@ -55,7 +55,8 @@ def gpus_of_job(reading: Mapping[str, Any], vendor: GpuVendor, env: Mapping[str,
 
 def _measure_unowned(gpu: Mapping[str, Any]) -> UnownedMemory:
     running = {pid: size for pid, size in gpu["processes"].items() if read_process_state(int(pid)) not in (None, "Z")}
-    size = max(0, gpu["used"] - sum(running.values()))  # the driver does not read both at the same moment
+    # The driver does not read both at the same moment.
+    size = max(0, gpu["used"] - sum(running.values()))
     return UnownedMemory(size, gpu["total"], tuple(int(pid) for pid in gpu["processes"] if pid not in running))
 
 
@@ -69,7 +70,8 @@ def describe_leaked_memory(now: Mapping[str, UnownedMemory], before: Mapping[str
     """Describe the GPUs that have more unowned memory than ``before``; empty if there are none."""
     found = []
     for index, gpu in now.items():
-        if (more := gpu.size - before.get(index, gpu.size)) > TOLERANCE * gpu.total:
+        more = gpu.size - before.get(index, gpu.size)
+        if more > TOLERANCE * gpu.total:
             owner = f"process {', '.join(map(str, gpu.pids))}" if gpu.pids else "the driver names no process"
             found.append(f"GPU {index} still holds {more / GB:.1f} GB ({owner})")
     return ", ".join(found)
@@ -81,9 +83,11 @@ class GpuMemoryGate:
         self._launcher = launcher
         self._ranks = ranks
         self._vendor = detect_vendor() if context.spec.resources.gpus_per_node else None
-        self._probe, self._closed = IsolatedProbe(ANSWER_S), threading.Event()
+        self._probe = IsolatedProbe(ANSWER_S)
+        self._closed = threading.Event()
         self._before: dict[str, int] = {}  # unowned bytes by GPU
-        self._tolerated: dict[str, int] = {}  # the same when the last ranks started, if they had to start beside leftovers
+        # The same when the last ranks started, if they had to start beside leftovers.
+        self._tolerated: dict[str, int] = {}
         self._wait: asyncio.Task[None] | None = None
         self._generation = -1  # that ``_wait`` is for
 
@@ -105,7 +109,8 @@ class GpuMemoryGate:
 
     def _await_release(self, vendor: GpuVendor, trained: bool) -> None:
         """The job may fit beside what is left, so it gets one try. If it then finishes no step, the node is to blame."""
-        deadline, tried = time.monotonic() + RELEASE_S, bool(self._tolerated) and not trained
+        deadline = time.monotonic() + RELEASE_S
+        tried = bool(self._tolerated) and not trained
         if trained:  # it fits, so don't wait for the same memory again
             self._before |= self._tolerated
         with closing(self._probe):
@@ -116,7 +121,8 @@ class GpuMemoryGate:
         if held and tried:
             raise GpuOccupied(f"{held} of ended ranks, and new ranks finished no step beside that. {remedy}")
         if held:
-            spec, index = self._context.spec, self._context.index
+            spec = self._context.spec
+            index = self._context.index
             node = next(place.label for place in spec.nodes if place.index == index)
             text = f"on node {node}, {held} after a wait of {RELEASE_S:g} s. The ranks restart, but may run out of memory. {remedy}"
             self._context.notes.add(spec.processes_on(index)[0], EventReason.LONG_PAUSE, text)

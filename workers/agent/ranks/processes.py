@@ -386,7 +386,8 @@ class RankProcesses:
 
     def separate_replicas(self) -> None:
         with contextlib.suppress(FileExistsError):
-            self._context.shm_files.separate_replicas().touch(exist_ok=False)  # so that it follows no link
+            # So that it follows no link.
+            self._context.shm_files.separate_replicas().touch(exist_ok=False)
         self.separates_replicas = True
         self._context.notify_change()
 

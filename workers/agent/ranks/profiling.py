@@ -25,7 +25,9 @@ from workers.system.background import run_in_thread
 
 _log = logging.getLogger(__name__)
 POLL_S = 0.1
-ACCEPT_S, UPLOAD_S = 8.0, 600.0  # for storage
+# For storage.
+ACCEPT_S = 8.0
+UPLOAD_S = 600.0
 RETRY_S = 10.0
 PROBLEM_CHARACTERS = 1000
 
@@ -76,7 +78,8 @@ class ProfileCollector:
 
     async def _traced(self, profile: Profile) -> bool:
         """Ask the rank, and return whether it answered before it ended."""
-        if (status_page := self._status_page(profile)) is None:
+        status_page = self._status_page(profile)
+        if status_page is None:
             return False
         status_page.trace_request = True
         while True:

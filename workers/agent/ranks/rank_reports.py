@@ -13,7 +13,8 @@ from workers.contract.protection import CountedUpdates
 
 WINDOW_S = 180.0  # recent times cover once to twice this much, or more if steps are slow
 _ZERO = StepTimes(0, 0.0)
-_ROUTINE = (RankPhase.COMPILE, RankPhase.EVAL, RankPhase.SAVE)  # a script may announce these at every step
+# A script may announce these at every step.
+_ROUTINE = (RankPhase.COMPILE, RankPhase.EVAL, RankPhase.SAVE)
 
 
 @dataclass(frozen=True)

@@ -82,7 +82,9 @@ class WatchedRank:
     def read_status_page(self) -> None:
         """Update the report from the status page."""
         report = self.report
-        outline, self._outline = self._read_outline(), None  # first, so that a change during this reading leads to another
+        # First, so that a change during this reading leads to another.
+        outline = self._read_outline()
+        self._outline = None
         if any(page and page.is_truncated for page in (self.status_page, self.counted_page)):
             self.status_page = self.counted_page = None
             self.problem = self.problem or "its status page was truncated"
@@ -93,7 +95,8 @@ class WatchedRank:
             return
         try:
             status_page = self.status_page.read()
-        except ValueError:  # the script has overwritten it; a rank without a status page counts as silent
+        except ValueError:
+            # The script has overwritten it; a rank without a status page counts as silent.
             self.problem = self.problem or "a step, a phase or a time is impossible"
             return
         self.problem = self.problem or status_page.problem
@@ -104,13 +107,16 @@ class WatchedRank:
         self._read_verdict()
         counted = None if status_page.reports_steps else self._read_counted()
         updates = find_updates(status_page, counted)
-        if status_page.step or status_page.restored_at:  # after a stage with reported steps, updates are not the job's steps
+        # After a stage with reported steps, updates are not the job's steps.
+        if status_page.step or status_page.restored_at:
             counted = None
         if report.counted and counted is None:
-            report, self.window = report.without_counted_steps(), StepTimeWindow()
+            report = report.without_counted_steps()
+            self.window = StepTimeWindow()
         shown = apply_status_page(report, status_page, self.order.await_step)
         shown = apply_counted_steps(shown, counted, self.order.await_step) if counted else shown
-        read = status_page.progress if status_page.phase is RankPhase.RESTORE else None  # a large resize takes minutes
+        # A large resize takes minutes.
+        read = status_page.progress if status_page.phase is RankPhase.RESTORE else None
         self._stage = (
             status_page.generation,
             status_page.phase,
@@ -122,7 +128,8 @@ class WatchedRank:
         )
         stepping = self.counted_page if updates or counted else self.status_page
         self._stepping = stepping if shown.new_step_at else None
-        self._outline, self._read_at = outline, time.monotonic()
+        self._outline = outline
+        self._read_at = time.monotonic()
         self.signs.show((updates.step if updates else shown.step, self._stage))
         self.signs.count(status_page.progress, status_page.thread)
         self.window = self.window.moved(shown.times)
@@ -157,14 +164,16 @@ class WatchedRank:
         """Call it after reading the status page, so that no step is reported before its verdict."""
         if self.verdict is not None or self.order.restore.source is Source.NONE:
             return
-        if verdict := read_verdict(self.shm, self.report.rank, self.report.generation):
+        verdict = read_verdict(self.shm, self.report.rank, self.report.generation)
+        if verdict:
             self.verdict = MergedVerdict(verdict, self.report.rank, answered=1, compared=int(verdict.step is not None))
 
     def _read_counted(self) -> StatusView | None:
         """Return the steps that were counted in this generation, if any."""
         with contextlib.suppress(OSError, ValueError):
             page = self.counted_page or StatusPage.open(NodeFiles(self.shm).counted_steps(self.report.rank))
-            if (view := page.read()).generation == self.report.generation and view.step:
+            view = page.read()
+            if view.generation == self.report.generation and view.step:
                 self.counted_page = page
                 return view
         return None
@@ -175,7 +184,8 @@ class WatchedRank:
         if code == 0 and self.report.error is not None and self.report.error.type == NestedLauncher.__name__:
             code = 1  # a training was refused, and a shell's `wait` hides that
         if code == 0 and self.is_terminated and not self.report.signaled_by_us:
-            code = -signal.SIGTERM  # as from a node that shuts down; the script has left its loop early
+            # As from a node that shuts down; the script has left its loop early.
+            code = -signal.SIGTERM
         self.report = replace(
             self.report,
             state=RankState.EXITED,
@@ -189,7 +199,8 @@ class WatchedRank:
             disk_full=self.report.disk_full or (describe_full_disks(self.folders) if code > 0 and not self.report.signaled_by_us else None),
         )
         if code != 0:
-            failed_at = self.report.failed_at or (at if code > 0 else self.last_words.printed_at)  # a core dump can take minutes
+            # A core dump can take minutes.
+            failed_at = self.report.failed_at or (at if code > 0 else self.last_words.printed_at)
             self.report = replace(self.report, last_words=self.last_words.find_failure_lines(failed_at, self.report.step_at))
 
 

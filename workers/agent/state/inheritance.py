@@ -34,7 +34,8 @@ class SnapshotInheritance:
     """``lineage``: of the snapshots in ``shm``; None if no rank has restored there."""
 
     def __init__(self, shm: Path, node_name: str) -> None:
-        self._shm, self._node_name = shm, node_name
+        self._shm = shm
+        self._node_name = node_name
         self.lineage = self._read_lineage(shm)
 
     def take_over(self, spec: GroupSpec) -> SnapshotLineage | None:
@@ -45,7 +46,8 @@ class SnapshotInheritance:
         folders = filter(is_own_folder, self._shm.parent.glob(f"{spec.job_id}.*@{owner}"))
         earlier = (folder for folder in folders if _is_before(folder, spec.attempt))
         found = [(lineage, folder) for folder in earlier if (lineage := self._read_lineage(folder))]
-        # Another agent of this job may be on the same machine, so each takes the folder with its own ranks first.
+        # Another agent of this job may be on the same machine, so each takes the folder with its
+        # own ranks first.
         ranks = spec.ranks_on(int(self._shm.name.partition("@")[0].rpartition(".")[2]))
         found.sort(key=lambda pair: not _has_snapshots(pair[1], ranks))
         for lineage, folder in sorted(found, key=lambda pair: pair[0].generation, reverse=True):
@@ -106,7 +108,8 @@ def _is_before(folder: Path, attempt: int) -> bool:
 
 def _reduce_to_state(folder: Path, lineage: SnapshotLineage) -> None:
     """Remove all that concerns only the old processes, and all links and pipes. Raises OSError."""
-    files, received = NodeFiles(folder), read_backups(folder, lineage.generation[1])
+    files = NodeFiles(folder)
+    received = read_backups(folder, lineage.generation[1])
     state = (files.snapshot("*", "*"), files.parity("*", "*"), files.sketch("*", "*"), files.finished_stage("*"))
     patterns = [path.name for path in (*state, files.metrics("*"), files.replica_digests("*"), files.lineage())]
     copies = set(filter(is_own_folder, folder.glob(files.copies("*").name)))

@@ -45,7 +45,9 @@ class SnapshotParking:
     """``shm``, ``cache``: the roots of this process's user."""
 
     def __init__(self, node_name: str, shm: Path, cache: Path) -> None:
-        self._node_name, self._shm, self._cache = node_name, shm, cache
+        self._node_name = node_name
+        self._shm = shm
+        self._cache = cache
         self._parked = cache / f"snapshots-{node_name}"
         self._hole_bytes: Counter[int] = Counter()  # by user
         self._written_bytes = 0
@@ -116,9 +118,11 @@ class SnapshotParking:
         if folder.uid != os.geteuid():
             root = folder_of_user(self._shm, folder.uid)
             claim_folder(root, folder.uid, FileUser.from_uid(folder.uid).gid)
-            (self._shm / folder.path.name).mkdir(exist_ok=True)  # as ``record_group`` does, for the search for orphans
+            # As ``record_group`` does, for the search for orphans.
+            (self._shm / folder.path.name).mkdir(exist_ok=True)
         else:
-            with suppress(OSError):  # an empty one is such a record, for another user who has chosen this name
+            # An empty one is such a record, for another user who has chosen this name.
+            with suppress(OSError):
                 (root / folder.path.name).rmdir()
         if not os.path.lexists(root / folder.path.name):
             _copy_to_memory(folder, root / f"{INCOMPLETE}-{self._node_name}")

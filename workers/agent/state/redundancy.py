@@ -48,7 +48,8 @@ class RedundancyManager:
     def begin(self, order: LaunchOrder, restored: int, parity: ParityWriter) -> None:
         """Call it before the ranks restore. ``restored``: the step in their slots, or 0. Raises OSError."""
         self.end()
-        ranks, self._has_parity = self._ranks, bool(order.parity_group)
+        ranks = self._ranks
+        self._has_parity = bool(order.parity_group)
         self._restored = restored or None
         RoundFiles(self._context.shm).clear()
         stripes = len(order.parity_group)
@@ -69,7 +70,8 @@ class RedundancyManager:
     def send_copies(self, holder: PeerAddress | None, incarnation: str) -> None:
         if holder != self._holder:
             self._end_sender()
-            self._holder, self._copied_step = holder, 0
+            self._holder = holder
+            self._copied_step = 0
             self._lifeline.set()
             if holder is not None:
                 self._lifeline = open_lifeline(holder, incarnation)
@@ -79,7 +81,8 @@ class RedundancyManager:
         return CopyStatus(bytes=self._snapshot_bytes, to=self._holder, problem=self._sender.problem if self._sender else None)
 
     def _start_sender(self) -> None:
-        ranks, seat = self._ranks, self._seat
+        ranks = self._ranks
+        seat = self._seat
         if seat and self._holder and len(self._context.spec.nodes) == 1:
             overtaken = partial(asyncio.get_running_loop().call_soon_threadsafe, self._start_own_rounds, seat)
             self._sender = CopySender(self._context.shm, seat, self._holder, lambda: self.rounds, ranks.finished_step, overtaken)
@@ -87,7 +90,8 @@ class RedundancyManager:
     def _end_sender(self) -> None:
         if self._sender is not None:
             self._sender.end()
-        self._copied_step, self._sender = self._find_copied_step(), None
+        self._copied_step = self._find_copied_step()
+        self._sender = None
 
     def _find_copied_step(self) -> int:
         return max(self._copied_step, self._sender.step if self._sender else 0)
@@ -123,7 +127,8 @@ class RedundancyManager:
 
     def safe_steps(self) -> SafeSteps:
         """Return what this node knows about the steps that a restart would find."""
-        ranks, call = self._ranks, self.rounds.call if self.rounds else None
+        ranks = self._ranks
+        call = self.rounds.call if self.rounds else None
         finished = ranks.finished_step()
         held = [{h.step: h.end for *_, h in iter_headers(self._context.shm, [rank]) if h.complete} for rank in self._context.training_ranks]
         self._snapshot_bytes = sum(max(sizes.values(), default=0) for sizes in held)

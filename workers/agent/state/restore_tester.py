@@ -25,7 +25,8 @@ class RestoreTester:
         """Test a checkpoint for this node's ``ranks``. Returns None if another test is running, or if this one was ended or timed out."""
         if self._over is not None:
             return None
-        begun, abandoned = time.monotonic(), threading.Event()
+        begun = time.monotonic()
+        abandoned = threading.Event()
         over = self._over = asyncio.get_running_loop().create_future()
         reading = asyncio.create_task(run_in_thread(try_restoring_share, url, self._shm, step, ranks, world_size, abandoned))
         try:

@@ -56,7 +56,9 @@ class ShareWriter:
 
     def __init__(self, spec: GroupSpec, index: int, shm: Path, require_mounted: Callable[[], None] = lambda: None) -> None:
         self._require_mounted = require_mounted
-        self._spec, self._index, self._shm = spec, index, shm
+        self._spec = spec
+        self._index = index
+        self._shm = shm
         self._writing: ShareWrite | None = None
         self._late_sketches: asyncio.Task[None] | None = None
         self._reads = BoundedExecutor(MAX_READING)
@@ -91,7 +93,8 @@ class ShareWriter:
             if not work.done():
                 if writing not in self.stuck:
                     self.stuck.append(writing)
-                work.add_done_callback(lambda task: task.cancelled() or task.exception())  # mark its exception as retrieved
+                # Mark its exception as retrieved.
+                work.add_done_callback(lambda task: task.cancelled() or task.exception())
                 raise StateError("the write was abandoned")
             return work.result()
         finally:
@@ -134,7 +137,8 @@ class ShareWriter:
             self._writing.abandoned.set()
 
     def _write(self, writing: ShareWrite) -> list[NodeShare]:
-        spec, order = self._spec, writing.order
+        spec = self._spec
+        order = writing.order
         repairs = [repair for repair in order.repairs if repair.writer == self._index]
         nodes = [node for node in dict.fromkeys((self._index, *(repair.node for repair in repairs))) if spec.ranks_on(node)]
         checkpoint = (self._shm, spec.storage_url, order.step, spec.attempt, order.generation)

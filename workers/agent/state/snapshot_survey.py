@@ -40,7 +40,8 @@ class SnapshotSurvey:
     pinned: dict[int, int] = field(default_factory=dict)  # rank -> step
 
     def __post_init__(self) -> None:
-        self.samples = ReplicaSamples(self.shm, ())  # they outlast ``clear``, because a difference may be named later
+        # They outlast ``clear``, because a difference may be named later.
+        self.samples = ReplicaSamples(self.shm, ())
 
     def _list_ranks(self) -> list[int]:
         """Return the node's ranks, and those that it may have had in another lineup."""
@@ -52,16 +53,19 @@ class SnapshotSurvey:
     def read_pins(self) -> bool:
         """Read which snapshots are pinned. Returns whether that has changed."""
         pins = pinned_steps(self.shm, self.ranks) if is_own_folder(self.shm.parent) else {}
-        before, self.pinned = self.pinned, {rank: step for rank, step in pins.items() if step is not None}
+        before = self.pinned
+        self.pinned = {rank: step for rank, step in pins.items() if step is not None}
         return self.pinned != before
 
     async def take(self, generation: int, saving: int | None, received: Sequence[tuple[SlotHeader, bytes]]) -> None:
         """List the snapshots that ``generation`` left. Removes pins, except those of the step that is being saved.
 
         ``received``: the content of the inbox, which becomes copies."""
-        if not is_own_folder(self.shm.parent):  # after a cleaning, another user may have planted snapshots
+        # After a cleaning, another user may have planted snapshots.
+        if not is_own_folder(self.shm.parent):
             self.clear()
-            self.pinned, self.generation = {}, generation
+            self.pinned = {}
+            self.generation = generation
             return
         found = await asyncio.to_thread(self._sort, received)
         for holding in found:
@@ -86,4 +90,7 @@ class SnapshotSurvey:
 
     def clear(self) -> None:
         """Forget everything, because ranks are about to overwrite it."""
-        self.held, self.copies, self.parity, self.sketches = (), (), (), ()
+        self.held = ()
+        self.copies = ()
+        self.parity = ()
+        self.sketches = ()

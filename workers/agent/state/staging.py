@@ -22,7 +22,10 @@ class CheckpointStager:
 
     def __init__(self, shm: Path, ranks: Sequence[int], world_size: int, limit_s: float, probe: StorageProbe) -> None:
         self._probe = probe
-        self._shm, self._ranks, self._world_size, self._limit_s = shm, ranks, world_size, limit_s
+        self._shm = shm
+        self._ranks = ranks
+        self._world_size = world_size
+        self._limit_s = limit_s
         self._in_progress: set[str] = set()
         self.answers: dict[str, CheckpointProblem | None] = {}
 
@@ -36,7 +39,8 @@ class CheckpointStager:
         self._in_progress.add(url)
         arguments = (url, self._shm, staged_name(url), self._ranks, self._world_size)
         try:
-            await self._free([other for other in self.answers if parse_base_name(other)])  # it was given up, and takes memory
+            # It was given up, and takes memory.
+            await self._free([other for other in self.answers if parse_base_name(other)])
             await self._deliver_sketches(url)
             problem = await run_in_thread(stage_checkpoint, *arguments, limit_s=self._limit_s)
             if problem is not None and problem.why is RestoreRejection.DAMAGED and not await self._probe.passes():

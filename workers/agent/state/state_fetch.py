@@ -28,7 +28,10 @@ class StateFetch:
     """``status``: None unless ranks wait. ``changed`` is called when a fetch has ended."""
 
     def __init__(self, shm: Path, index: int, spec: GroupSpec, changed: Callable[[], None]) -> None:
-        self._shm, self._index, self._spec, self._changed = shm, index, spec, changed
+        self._shm = shm
+        self._index = index
+        self._spec = spec
+        self._changed = changed
         self.status: FetchStatus | None = None
         self._fetcher = SnapshotFetcher(shm)
         self._task: asyncio.Task[None] | None = None
@@ -48,7 +51,8 @@ class StateFetch:
         """Begin to fetch, unless that has ended or runs with the same sources."""
         if self.status == FetchStatus() and fetches != self._fetches:
             self.cancel()
-            self._fetcher, self._fetches = SnapshotFetcher(self._shm), fetches
+            self._fetcher = SnapshotFetcher(self._shm)
+            self._fetches = fetches
             self._task = asyncio.create_task(self._fetch(self._fetcher, restore, fetches))
 
     def cancel(self) -> None:

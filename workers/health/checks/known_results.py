@@ -56,4 +56,5 @@ def make_test_matrix() -> Any:
 
 
 def verify_product(options: CheckOptions, product: Any, where: str) -> None:
-    options.verify(product + 0.0, PRODUCT_HASH, f"{where} computed a wrong matrix product")  # adding 0 turns -0 into 0
+    # Adding 0 turns -0 into 0.
+    options.verify(product + 0.0, PRODUCT_HASH, f"{where} computed a wrong matrix product")

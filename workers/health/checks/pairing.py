@@ -12,13 +12,15 @@ from random import Random
 from workers.contract.health import CheckResult, CheckStatus
 
 NodePair = tuple[str, str]
-PairRunner = Callable[[list[NodePair]], list[CheckResult]]  # runs pairs at the same time; no node is in two of them
+# Runs pairs at the same time; no node is in two of them.
+PairRunner = Callable[[list[NodePair]], list[CheckResult]]
 NAME = "network"
 
 
 def check_in_pairs(nodes: Sequence[str], partners: Sequence[str], run: PairRunner, random: Random) -> dict[str, CheckResult]:
     """Return a result for each of ``nodes``. ``partners``: other nodes that may help."""
-    wanted, helpers = sorted(set(nodes)), sorted(set(partners) - set(nodes))
+    wanted = sorted(set(nodes))
+    helpers = sorted(set(partners) - set(nodes))
     everyone = random.sample(wanted, len(wanted)) + random.sample(helpers, len(helpers))
     if len(everyone) < 2:
         return dict.fromkeys(wanted, CheckResult(NAME, CheckStatus.SKIPPED, "there is no other node to test with"))

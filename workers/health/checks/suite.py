@@ -39,11 +39,13 @@ def check_launch(options: CheckOptions) -> CheckOutput:
         passed = (theirs.fileno(), config.fileno())
         code = subprocess.call(command, pass_fds=passed, cwd=TMP, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         theirs.close()
-        if not (ready := ours.recv(MESSAGE_BYTES)):
+        ready = ours.recv(MESSAGE_BYTES)
+        if not ready:
             log.seek(0)
             last_line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
             raise CheckFailedError(f"the launcher exited with code {code}: {last_line or 'no output'}")
-    if problem := decode_message(ready, Ready).problem:
+    problem = decode_message(ready, Ready).problem
+    if problem:
         raise CheckFailedError(problem)
     return {"message": "a launcher starts"}
 
@@ -62,7 +64,9 @@ def check_matrix(options: CheckOptions) -> CheckOutput:
 def check_memory(options: CheckOptions) -> CheckOutput:
     size_mb = 256 if options.load_s else 16
     source = np.random.default_rng().bit_generator.random_raw(size_mb * MB // 8)
-    expected, copy = hash_data(source), np.ones_like(source)  # ones: page faults must not count as copying
+    # Ones: page faults must not count as copying.
+    expected = hash_data(source)
+    copy = np.ones_like(source)
     began = time.perf_counter()
     np.copyto(copy, source)
     seconds = time.perf_counter() - began
@@ -75,13 +79,15 @@ def _write_and_read(options: CheckOptions, folder: Path) -> CheckOutput:
     data = os.urandom(size_mb * MB)
     try:
         make_private(folder)
-        with tempfile.TemporaryFile(dir=folder) as file:  # has no name, so a killed check leaves nothing behind
+        # Has no name, so a killed check leaves nothing behind.
+        with tempfile.TemporaryFile(dir=folder) as file:
             began = time.perf_counter()
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
             seconds = time.perf_counter() - began
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, not the cache
+            # Read the disk, not the cache.
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             file.seek(0)
             options.verify(file.read(), hash_data(data), f"{folder.parent} returned other data than we wrote")
     except OSError as error:
@@ -95,7 +101,8 @@ def check_storage_io(options: CheckOptions) -> CheckOutput:
     path = local_path(options.storage)
     if path is not None and not path.is_dir():  # writing would create it on the node's own disk
         raise CheckFailedError(f"{path} does not exist on this node; mount the storage there")
-    name, data = f"check-{uuid.uuid4().hex}", os.urandom(MB)
+    name = f"check-{uuid.uuid4().hex}"
+    data = os.urandom(MB)
     try:
         folder = open_folder(options.storage)
         folder.write(name, [data])

@@ -22,7 +22,9 @@ from workers.network.interfaces import find_interface
 
 BATCH = 256  # products at once, of 1 MB each; enough to fill all cores of a GPU
 REPEATS = 5
-GPU_MB, CPU_MB = 256, 4  # of an all-reduce
+# Of an all-reduce.
+GPU_MB = 256
+CPU_MB = 4
 WRONG_BUILD = {"status": CheckStatus.SKIPPED, "message": "this build of PyTorch does not support the node's GPUs"}
 # Parts of CUDA and ROCm errors that say nothing about the hardware.
 NOT_A_FAULT = {
@@ -42,7 +44,8 @@ def excuse_gpu_error(error: Exception) -> CheckOutput:
 
 def _accelerator() -> str | None:
     """Return the type of device that PyTorch is built for; None if that is the CPU, or another vendor's GPU than the node has."""
-    kind, ours = torch.accelerator.current_accelerator(), detect_vendor() or NVIDIA
+    kind = torch.accelerator.current_accelerator()
+    ours = detect_vendor() or NVIDIA
     foreign = any(getattr(torch.version, vendor.build, None) for vendor in VENDORS if vendor.probe != ours.probe)
     return None if kind is None or foreign else str(kind.type)
 
@@ -57,7 +60,8 @@ def _name(device: torch.device) -> str:
 
 def check_gpus(options: CheckOptions) -> CheckOutput:
     """Exercise all GPUs at the same time, which also tests power supply and cooling."""
-    if (kind := _accelerator()) is None:
+    kind = _accelerator()
+    if kind is None:
         return WRONG_BUILD
     try:
         with ThreadPoolExecutor(options.gpus) as pool:
@@ -91,7 +95,8 @@ def all_reduce(
     meeting: tuple[str, int], rank: int, size: int, address: str, gpu: int | None, timeout_s: float, corrupt: bool
 ) -> CheckOutput:
     """Be one rank of an all-reduce. ``meeting``: host and port of rank 0. ``address``: this node's. ``gpu``: None for the CPU."""
-    on_gpu, kind = gpu is not None, _accelerator()
+    on_gpu = gpu is not None
+    kind = _accelerator()
     if on_gpu and kind is None:
         return WRONG_BUILD
     device = f"{kind}:{gpu}" if on_gpu else "cpu"
@@ -103,8 +108,10 @@ def all_reduce(
         return excuse_gpu_error(error)
     _join(meeting, rank, size, address, device, timedelta(seconds=timeout_s))
     size_mb = GPU_MB if on_gpu else CPU_MB
-    pattern = torch.arange(251.0).to(device).repeat(size_mb * MB // 4 // 251)  # a prime, so that a misplaced chunk shows
-    seconds, right = [], True
+    # A prime, so that a misplaced chunk shows.
+    pattern = torch.arange(251.0).to(device).repeat(size_mb * MB // 4 // 251)
+    seconds = []
+    right = True
     for _ in range(REPEATS):
         values = pattern * (rank + 1)
         values[0] += corrupt
@@ -116,12 +123,14 @@ def all_reduce(
     dist.destroy_process_group()
     if not right:
         raise CheckFailedError("the all-reduce returned a wrong sum")
-    bus_bytes = size_mb * MB * 2 * (size - 1) / size  # "bus bandwidth", as NVIDIA's nccl-tests define it
+    # "bus bandwidth", as NVIDIA's nccl-tests define it.
+    bus_bytes = size_mb * MB * 2 * (size - 1) / size
     return {"message": f"{size} {'GPUs' if on_gpu else 'processes'} summed {size_mb} MB", "gb_per_s": bus_bytes / min(seconds) / 1e9}
 
 
 def _join(meeting: tuple[str, int], rank: int, size: int, address: str, device: str, timeout: timedelta) -> None:
-    if interface := find_interface(address):
+    interface = find_interface(address)
+    if interface:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
         if not configures_interface(os.environ):
             os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")

@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 KFD = "sys/class/kfd/kfd"
-UNREADABLE = (OSError, ValueError, LookupError)  # no model has all files, and they refuse to answer during a reset
+# No model has all files, and they refuse to answer during a reset.
+UNREADABLE = (OSError, ValueError, LookupError)
 
 
 @dataclass(frozen=True)
@@ -45,9 +46,11 @@ def _gpus(root: Path) -> list[AmdGpu]:
     for node in sorted((root / KFD / "topology/nodes").iterdir(), key=lambda node: int(node.name)):
         with suppress(PermissionError):  # the GPU of another container
             gpu = AmdGpu(root, int((node / "gpu_id").read_text()), _table(node / "properties"))
-            if gpu.id and (root / f"dev/dri/renderD{gpu.properties['drm_render_minor']}").exists():  # a CPU has the id 0
+            # A CPU has the id 0.
+            if gpu.id and (root / f"dev/dri/renderD{gpu.properties['drm_render_minor']}").exists():
                 found.append(gpu)
-    if (shown := os.environ.get("ROCR_VISIBLE_DEVICES")) is None:  # of the layer below HIP
+    shown = os.environ.get("ROCR_VISIBLE_DEVICES")
+    if shown is None:  # of the layer below HIP
         return found
     return [gpu for name in shown.split(",") for index, gpu in enumerate(found) if name.strip() in (str(index), gpu.uuid)]
 
@@ -82,7 +85,8 @@ def _temperature_margin(gpu: AmdGpu) -> int:
 
 def _ecc_uncorrected(gpu: AmdGpu) -> int:
     """Add up all blocks of the chip. Newer models name their counters aca_<block>."""
-    if not (files := [*gpu.device.glob("ras/*_err_count")] or [*gpu.device.glob("ras/aca_*")]):
+    files = [*gpu.device.glob("ras/*_err_count")] or [*gpu.device.glob("ras/aca_*")]
+    if not files:
         raise FileNotFoundError("the GPU has no ECC")
     return sum(_table(file)["ue"] for file in files)
 
@@ -140,7 +144,8 @@ class AmdGpuProbe:
 
     def __call__(self, release: bool) -> dict[str, Any]:
         """Read all GPUs. Nothing stays open, so there is nothing to ``release``. Raises OSError."""
-        gpus, before = _gpus(self._root), self._silent
+        gpus = _gpus(self._root)
+        before = self._silent
         self._silent = {gpu.id for gpu in gpus if _is_silent(gpu)}
         lost = self._silent & before  # a reset also silences a GPU, but only for a moment
         values = [{"pci": _pci(gpu)} if gpu.id in self._silent else _read_gpu(gpu) for gpu in gpus]

@@ -68,7 +68,8 @@ class RealDevice(MonitoredDevice):
 
     def poll(self, now: float, clock_offset_s: float | None = None, release_gpus: bool = False) -> HealthPoll:
         calls: dict[str, tuple[Any, ...]] = {"host": ("probes.host.read_host",), "disks": ("probes.host.read_disks", self._folders)}
-        if vendor := detect_vendor():
+        vendor = detect_vendor()
+        if vendor:
             calls["gpus"] = (f"probes.{vendor.probe}.read_gpus", release_gpus)
         clock: ProbeReading = {} if clock_offset_s is None else {"clock": {"": {"offset_seconds": round(abs(clock_offset_s), 1)}}}
         reading = self._read(calls, clock if "gpus" in calls else clock | NO_GPUS)

@@ -19,7 +19,8 @@ class HostProbe:
     def __init__(self, root: str = "") -> None:
         self._root = root
         self._ticks = [0] * 8
-        self._waiting: dict[tuple[str, str], float] = {}  # (process, its context switches): when we first saw it in state D
+        # (process, its context switches): when we first saw it in state D.
+        self._waiting: dict[tuple[str, str], float] = {}
         self._scanned_at = -SCAN_INTERVAL_S
 
     def __call__(self, now: float | None = None) -> dict[str, dict[str, HostValues]]:
@@ -29,7 +30,8 @@ class HostProbe:
         return {"host": {"": {"memory_percent": _percent(total - available, total), **self._cpu(), **stuck}}, "link": self._links()}
 
     def _cpu(self) -> HostValues:
-        before, self._ticks = self._ticks, [int(word) for word in _text(f"{self._root}/proc/stat").split(maxsplit=9)[1:9]]
+        before = self._ticks
+        self._ticks = [int(word) for word in _text(f"{self._root}/proc/stat").split(maxsplit=9)[1:9]]
         _, _, _, idle, iowait, _, _, steal = spent = [max(0, new - old) for new, old in zip(self._ticks, before, strict=True)]
         return {"cpu_percent": _percent(sum(spent) - idle - iowait, sum(spent)), "cpu_steal_percent": _percent(steal, sum(spent))}
 
@@ -47,7 +49,8 @@ class HostProbe:
 
     def _links(self) -> dict[str, HostValues]:
         links: dict[str, HostValues] = {}
-        for card in map(os.path.dirname, glob(f"{self._root}/sys/class/net/*/device")):  # virtual interfaces have no device
+        # Virtual interfaces have no device.
+        for card in map(os.path.dirname, glob(f"{self._root}/sys/class/net/*/device")):
             with suppress(OSError):
                 counters = _counters(card, errors="statistics/rx_errors", outages="carrier_down_count")
                 links[os.path.basename(card)] = {"kind": "ethernet", "up": int(_text(f"{card}/operstate") in ("up", "unknown")), **counters}

@@ -10,7 +10,8 @@ from workers.health.tracking import KernelLogLine
 
 RECORD_BYTES = 8192  # the kernel refuses a read that is too short for a record
 RECORDS_PER_POLL = 20_000
-_RECORD = re.compile(r"^\d+,(\d+),(\d+),[^;\n]*;(.*)", re.MULTILINE)  # priority, number, microseconds since boot, flags; text
+# Priority, number, microseconds since boot, flags; text.
+_RECORD = re.compile(r"^\d+,(\d+),(\d+),[^;\n]*;(.*)", re.MULTILINE)
 
 
 class KernelLog:
@@ -25,12 +26,14 @@ class KernelLog:
         for _ in range(RECORDS_PER_POLL):
             try:
                 records.append(os.read(self._descriptor, RECORD_BYTES))
-            except BrokenPipeError:  # the kernel overwrote unread records, and continues with its oldest
+            except BrokenPipeError:
+                # The kernel overwrote unread records, and continues with its oldest.
                 continue
             except BlockingIOError:
                 break
             if not records[-1]:
-                raise OSError("/dev/kmsg is not the kernel's log")  # some containers put /dev/null there
+                # Some containers put /dev/null there.
+                raise OSError("/dev/kmsg is not the kernel's log")
         return parse_kmsg(b"".join(records), time.monotonic())
 
     def close(self) -> None:

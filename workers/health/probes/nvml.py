@@ -34,7 +34,8 @@ def _recovery_action(gpu: Any) -> Any:
 def _nvlinks(gpu: Any) -> int:
     active = 0
     for link in range(nv.NVML_NVLINK_MAX_LINKS):
-        with suppress(nv.NVMLError_NotSupported, nv.NVMLError_InvalidArgument):  # the GPU has no such link
+        # The GPU has no such link.
+        with suppress(nv.NVMLError_NotSupported, nv.NVMLError_InvalidArgument):
             active += nv.nvmlDeviceGetNvLinkState(gpu, link) == nv.NVML_FEATURE_ENABLED
     return active
 
@@ -45,7 +46,8 @@ def _fill_structure(query: Callable[..., Any], gpu: Any, structure: Any) -> Any:
 
 
 # Where NVML has two versions of a call, this uses the one that older drivers know too.
-# The calls for processes name their version: otherwise, a driver without them raises something other than NVMLError.
+# The calls for processes name their version: otherwise, a driver without them raises something
+# other than NVMLError.
 QUERIES: dict[str, Callable[[Any], Any]] = {
     "pci": pci_address,
     "uuid": nv.nvmlDeviceGetUUID,

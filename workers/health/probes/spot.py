@@ -42,11 +42,14 @@ def _poll_azure(http: httpx.Client) -> SpotTermination:
         return http.get(f"/metadata/{path}", headers={"Metadata": "true"}).raise_for_status()
 
     listed = get("scheduledevents?api-version=2020-07-01").json()["Events"]
-    if not (events := [event for event in listed if event["EventType"] in ("Preempt", "Terminate")]):
+    events = [event for event in listed if event["EventType"] in ("Preempt", "Terminate")]
+    if not events:
         return None
-    name = get("instance/compute/name?api-version=2021-02-01&format=text").text.strip()  # all machines of a scale set get each event
+    # All machines of a scale set get each event.
+    name = get("instance/compute/name?api-version=2021-02-01&format=text").text.strip()
     own = [event["NotBefore"] for event in events if name in event["Resources"]]
-    times = [parsedate_to_datetime(text).timestamp() if text else time.time() for text in own]  # empty: it has begun
+    # Empty: it has begun.
+    times = [parsedate_to_datetime(text).timestamp() if text else time.time() for text in own]
     return ("Azure is evicting this machine", min(times)) if times else None
 
 
@@ -69,7 +72,8 @@ class SpotWatcher:
     def __init__(self, cloud: str, url: str) -> None:
         self._found: SpotTermination = None
         self._closed = threading.Event()
-        if ask := CLOUDS.get((detect_cloud() or "") if cloud == "auto" else cloud):
+        ask = CLOUDS.get((detect_cloud() or "") if cloud == "auto" else cloud)
+        if ask:
             threading.Thread(target=self._watch, args=(ask, url), name="spot", daemon=True).start()
 
     def notice(self) -> SpotNotice | None:
@@ -81,12 +85,15 @@ class SpotWatcher:
 
     def _watch(self, ask: Callable[[httpx.Client], SpotTermination], url: str) -> None:
         has_failed = False
-        with httpx.Client(base_url=url, timeout=5.0, trust_env=False, verify=False) as http:  # plain HTTP on a link-local address
+        # Plain HTTP on a link-local address.
+        with httpx.Client(base_url=url, timeout=5.0, trust_env=False, verify=False) as http:
             while not self._closed.is_set():
                 try:
-                    found, has_failed = ask(http), False
+                    found = ask(http)
+                    has_failed = False
                     self._found = found and min(found, self._found or found, key=lambda one: one[1])
-                except (httpx.HTTPError, httpx.InvalidURL, ValueError, LookupError, TypeError) as error:  # a known notice stays
+                except (httpx.HTTPError, httpx.InvalidURL, ValueError, LookupError, TypeError) as error:
+                    # A known notice stays.
                     if not has_failed:
                         _log.warning("the cloud's metadata service gave no usable answer, so a spot notice may be missed: %r", error)
                     has_failed = True

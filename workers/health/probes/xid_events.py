@@ -19,7 +19,8 @@ class XidReader:
         self._is_open = False
         self._events: Any = None
         self._watched: set[int] = set()
-        self._addresses: dict[int | None, str] = {}  # by handle; a lost GPU no longer answers with its address
+        # By handle; a lost GPU no longer answers with its address.
+        self._addresses: dict[int | None, str] = {}
 
     def __call__(self) -> dict[str, Any]:
         """Return the new XIDs as ``lines`` in the form of the kernel log, and the ``error`` for which some may go unseen."""
@@ -62,7 +63,10 @@ class XidReader:
         if self._is_open:
             with suppress(nv.NVMLError):
                 nv.nvmlShutdown()
-        self._is_open, self._events, self._watched, self._addresses = False, None, set(), {}
+        self._is_open = False
+        self._events = None
+        self._watched = set()
+        self._addresses = {}
 
 
 read_xids = XidReader()

@@ -82,7 +82,8 @@ def decide_checkpointing(group: Group, seen: GroupObservation, now: float) -> tu
     step, stale = find_common_pin(statuses, group.spec.world_size)
     if step is not None and (group.replicas.bars(step) or is_nan_in_doubt(group, step)):
         return _note(group, missed=True), _unpin({step})
-    if (trial := _next_trial(group, step)) is not None:
+    trial = _next_trial(group, step)
+    if trial is not None:
         return group, (trial,)
     attempted = {(c.generation, c.step) for c in group.stored.checkpoints} | {group.checkpointing.failed}
     if step is not None and step == group.step_to_keep and (group.generation.number, step) not in attempted:
@@ -99,7 +100,8 @@ def decide_checkpointing(group: Group, seen: GroupObservation, now: float) -> tu
         return _record_missed_step(group, now, min(stale)), _unpin(stale)
     ranks = [r for s in statuses for r in s.ranks if not r.serves]
     is_missed = group.checkpointing.missed or has_hold_cost_checkpoint(group) or has_restart_cost_checkpoint(group)
-    makes_up = is_missed and not any(s.pinned for s in statuses)  # a rank pins only one step at a time
+    # A rank pins only one step at a time.
+    makes_up = is_missed and not any(s.pinned for s in statuses)
     wanted = None if waits else choose_checkpoint_step(group, ranks, group.checkpointing.asked, now, makes_up)
     if wanted is None:
         return group, ()
@@ -118,7 +120,8 @@ def _record_missed_step(group: Group, now: float, step: int) -> Group:
 
 def _next_trial(group: Group, pinned: int | None) -> TryRestore | None:
     """Return a restore test for the first checkpoint, or for the next one after a failed test. Its snapshot must still be pinned."""
-    newest, state = _newest_checkpoint(group), group.checkpointing
+    newest = _newest_checkpoint(group)
+    state = group.checkpointing
     if (
         newest is None
         or state.restores
@@ -131,7 +134,8 @@ def _next_trial(group: Group, pinned: int | None) -> TryRestore | None:
 
 def plan_read_back(group: Group) -> VerifyCheckpoint | None:
     """Return the task that reads the newest checkpoint back, which allows removing old ones. None if its restore test failed."""
-    newest, state = _newest_checkpoint(group), group.checkpointing
+    newest = _newest_checkpoint(group)
+    state = group.checkpointing
     if newest is None or state.restores is False or state.read_back == newest.url:
         return None
     return VerifyCheckpoint(newest.url)
@@ -159,15 +163,18 @@ def apply_task_results(group: Group, seen: GroupObservation, now: float) -> Grou
             case CheckpointSaved():
                 group, more = _take_saved(group, seen, result, now)
             case RestoreTried():
-                group, more = _take_trial(group, result, now), ()
+                group = _take_trial(group, result, now)
+                more = ()
             case CheckpointVerified():
                 group, more = _take_read(group, result, now)
             case CheckpointsPruned():
-                group, more = _take_pruned(group, result, now), ()
+                group = _take_pruned(group, result, now)
+                more = ()
             case TaskFailed(is_full=True) if count_older(group, now):
                 group, more = _free_storage(_take_failure(group, result, now), now)
             case TaskFailed():
-                group, more = _take_failure(group, result, now), ()
+                group = _take_failure(group, result, now)
+                more = ()
             case _:
                 continue
         follow += more
@@ -185,7 +192,8 @@ def _take_saved(group: Group, seen: GroupObservation, result: CheckpointSaved, n
         group = replace(group, storage_wait=None, since=now)
     if any(c.url == record.url for c in group.stored.checkpoints):
         return group, ()
-    group = group.with_verification(differing_step=group.step_to_keep)  # forget a saved one before its record drops out
+    # Forget a saved one before its record drops out.
+    group = group.with_verification(differing_step=group.step_to_keep)
     group = group.with_stored(checkpoints=(*group.stored.checkpoints, record)[-KEPT_RECORDS:])
     size = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
     size += f". Of these, {record.frozen_bytes / 2**20:.1f} MiB are frozen and stored once per job" if record.frozen_bytes else ""
@@ -194,7 +202,8 @@ def _take_saved(group: Group, seen: GroupObservation, result: CheckpointSaved, n
 
 
 def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
-    url, step = result.task.url, result.task.step
+    url = result.task.url
+    step = result.task.step
     group = _note(group, tried=url)
     trials = [trial for trial in result.trials if trial is not None]
     if len(trials) < len(result.trials):
@@ -214,7 +223,9 @@ def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
 
 
 def _take_read(group: Group, result: CheckpointVerified, now: float) -> GroupWithTasks:
-    url, drilled, damage = result.task.url, result.task.drilled, result.damage
+    url = result.task.url
+    drilled = result.task.drilled
+    damage = result.damage
     group = group.checked(now, url, damage)
     if damage is not None:
         why = ", caused by a drill" if drilled else ""
@@ -242,7 +253,8 @@ def _take_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:
     for problem in result.stuck:
         group = _add_event_once(group, now, EventReason.RETENTION_FAILED, f"{problem}. KeepStep tries again after each checkpoint")
     pruned = (*group.stored.pruned, *result.urls)[-KEPT_RECORDS:]
-    forgotten = {c.url for c in group.stored.checkpoints[:-RECENT_RECORDS]}.intersection(pruned)  # or each save and report would carry them
+    # Or each save and report would carry them.
+    forgotten = {c.url for c in group.stored.checkpoints[:-RECENT_RECORDS]}.intersection(pruned)
     checkpoints = tuple(c for c in group.stored.checkpoints if c.url not in forgotten)
     return group.with_stored(pruned=pruned, checkpoints=checkpoints, checks=tuple(c for c in group.stored.checks if c.url not in forgotten))
 

@@ -20,7 +20,8 @@ from workers.policy.snapshots.inheritance import drop_stale_snapshots, has_inher
 from workers.policy.snapshots.restore_plan import find_state_in_memory, is_in_all_slots, plan_repairs
 
 FINAL_SAVE_S = 900.0  # KeepStep gives up sooner if storage accepts no data
-AFTER_WAITING = (Reason.NODE_LOST, Reason.PROCESSES_STUCK)  # the group has already waited for its nodes when it ends for these
+# The group has already waited for its nodes when it ends for these.
+AFTER_WAITING = (Reason.NODE_LOST, Reason.PROCESSES_STUCK)
 GONE = "a node that held part of the final state is gone"
 NO_STORAGE = "a node that holds part of the final state cannot use the storage"
 STUCK = "processes that hold the final state survived SIGKILL"
@@ -127,7 +128,8 @@ def _write_kept(group: Group, seen: GroupObservation, newest: RestoreOrder | Non
     attempted = {(c.generation, c.step) for c in group.stored.checkpoints} | {group.checkpointing.failed}
     if step is None or (newest and step >= newest.step) or (group.generation.number, step) in attempted:
         return None
-    is_held = is_in_all_slots(group.with_protection(rollbacks=()), seen, step)  # a rollback that abandons this step also forgets it
+    # A rollback that abandons this step also forgets it.
+    is_held = is_in_all_slots(group.with_protection(rollbacks=()), seen, step)
     return (SaveCheckpoint(group.generation.number, step),) if is_held else None
 
 
@@ -137,7 +139,8 @@ def _write(group: Group, seen: GroupObservation, newest: RestoreOrder, absent: d
         return f"the ranks ended without a common snapshot, and the parts of step {step} are not on the nodes of these ranks"
     if group.checkpointing.last_problem is not None:
         return group.checkpointing.last_problem
-    if bad := next((c.url for c in group.stored.checkpoints if (c.generation, c.step) == (group.generation.number, step)), None):
+    bad = next((c.url for c in group.stored.checkpoints if (c.generation, c.step) == (group.generation.number, step)), None)
+    if bad:
         return f"step {step}: the checkpoint at {bad} is damaged"
     return (SaveCheckpoint(group.generation.number, step, True, frozenset(absent), plan_repairs(group, seen, step)),)
 
@@ -155,7 +158,8 @@ def _conclude(group: Group, newest: RestoreOrder | None, absent: dict[int, str])
 
 def _shortfall(group: Group, absent: dict[int, str]) -> str | None:
     """Return why storage lacks the newest step. A lost node counts only if the job has finished: any other can repeat its steps."""
-    unusable, stored = group.checkpointing.last_unusable, group.checkpoint_step
+    unusable = group.checkpointing.last_unusable
+    stored = group.checkpoint_step
     instead = "" if stored is None else f", so the newest checkpoint has step {stored}"
     if group.replicas.bars(group.progress.best_step or 0):
         return f"it would mix replicas that differ{instead}"

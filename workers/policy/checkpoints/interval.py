@@ -20,7 +20,8 @@ from statistics import median
 
 PRIOR_S = 86_400.0
 FIRST_S = 30.0  # for the first checkpoint, which shows early whether storage works
-LEAST_S, MOST_S = 5.0, 3_600.0
+LEAST_S = 5.0
+MOST_S = 3_600.0
 WRITES = 5  # the cost is the median of this many newest writes
 
 

@@ -31,7 +31,8 @@ def plan_pruning(
         return ()
     found = [c for c in found if not group.has_abandoned(c)]
     damaged = group.stored.damaged | {c.url for c in found if c.problem is not None and c.problem.why is RestoreRejection.DAMAGED}
-    restoring = None if group.generation.training or group.restore is None else group.restore.url  # training ranks no longer need it
+    # Training ranks no longer need it.
+    restoring = None if group.generation.training or group.restore is None else group.restore.url
     ways_back = _find_ways_back(group, [c for c in found if c.manifest and c.url not in damaged], older)
     in_use = {restoring, *ways_back, *_find_kept(found, {*kept_steps, group.stored.kept_step})}
     removed = select_removable([c.url for c in found if c.manifest], group.spec.checkpoint.keep_last, {newest}, in_use, damaged)
@@ -47,7 +48,8 @@ def _find_ways_back(group: Group, sound: Sequence[CatalogEntry], older: int) -> 
     kept = [*thin_checkpoints(good, last, older), *[c for c in good if c.finite and c.problem is None][:1]]
     for step in group.protection.good_steps:
         kept += [c for c in good if c.step <= step][:1]
-        kept += [c for c in sound if c.step <= step][:1]  # its NaN may have nothing to do with the alarm
+        # Its NaN may have nothing to do with the alarm.
+        kept += [c for c in sound if c.step <= step][:1]
     return {c.url for c in kept}
 
 

@@ -12,9 +12,13 @@ from workers.policy.heartbeats import heartbeat_s
 from workers.policy.model.group import Group
 from workers.policy.model.observation import AgentObservation
 
-LEAD_HEARTBEATS = 2  # request a step this far ahead: one for the age of the reports, one for the request to reach every rank
-RETRY_S, RETRY_MAX_S = 10.0, 600.0
-STORAGE_PAUSE_S, STORAGE_PAUSE_MAX_S = 1.0, 60.0
+# Request a step this far ahead: one for the age of the reports, one for the request to reach every
+# rank.
+LEAD_HEARTBEATS = 2
+RETRY_S = 10.0
+RETRY_MAX_S = 600.0
+STORAGE_PAUSE_S = 1.0
+STORAGE_PAUSE_MAX_S = 60.0
 
 
 def find_common_pin(statuses: Sequence[AgentStatus], world_size: int) -> tuple[int | None, set[int]]:
@@ -78,7 +82,8 @@ def storage_backoff_s(waited_s: float) -> float:
 
 def has_restart_cost_checkpoint(group: Group) -> bool:
     """Return whether the last periodic checkpoint before the restored step is missing, and none was tried since the restart."""
-    restore, every = group.restore, group.spec.checkpoint.every_steps
+    restore = group.restore
+    every = group.spec.checkpoint.every_steps
     if restore is None or restore.url is not None or not isinstance(every, int):
         return False
     due = restore.reached_step // every * every

@@ -11,8 +11,10 @@ from collections.abc import Collection
 from workers.contract.agent_messages import RankStacks
 
 OVERDUE_S = 10.0
-# The least that a collective moves per second. Only sockets can be slower than the first rate, and the node's counters show their traffic.
-ELEMENTS_PER_S, ELEMENTS_PER_S_WITH_TRAFFIC = 25e6, 25e4
+# The least that a collective moves per second. Only sockets can be slower than the first rate, and
+# the node's counters show their traffic.
+ELEMENTS_PER_S = 25e6
+ELEMENTS_PER_S_WITH_TRAFFIC = 25e4
 
 
 def is_overdue(running_s: float, elements: int, traffic: bool) -> bool:
@@ -39,7 +41,8 @@ def blame_by_collectives(stacks: Collection[RankStacks]) -> tuple[int | None, st
         return None
     newest = {one.group: one for one in sorted(pending.values(), key=lambda one: one.number)}
     for idle in (one for one in stacks if one.pending is None):
-        if missed := [newest[group] for group, number in idle.entered.items() if group in newest and number < newest[group].number]:
+        missed = [newest[group] for group, number in idle.entered.items() if group in newest and number < newest[group].number]
+        if missed:
             return idle.rank, f"it has not entered {missed[0]}, in which others wait"
     counts = Counter(map(str, pending.values()))
     listed = ", ".join(f"{count} in {name}" for name, count in counts.most_common(4))
@@ -47,7 +50,8 @@ def blame_by_collectives(stacks: Collection[RankStacks]) -> tuple[int | None, st
         odd = next(rank for rank, one in pending.items() if counts[str(one)] == 1)
         return odd, f"it waits in a different collective than the others: {listed}"
     started = {str(one) for one in pending.values() if one.started}
-    if len(late := [rank for rank, one in pending.items() if not one.started and str(one) in started]) == 1:
+    late = [rank for rank, one in pending.items() if not one.started and str(one) in started]
+    if len(late) == 1:
         return late[0], f"its GPU has not reached {pending[late[0]]}, in which others wait"
     if len(counts) > 1:
         return None, f"the ranks wait in different collectives: {listed}"

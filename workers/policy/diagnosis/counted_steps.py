@@ -20,13 +20,15 @@ def remember_counted(group: Group, ranks: Sequence[RankReport]) -> Group:
         return group
     if any(r.loaded_step is None for r in counted) and not group.protection.starts.counts_from_zero:
         return group.with_progress(counted_step=0)
-    earlier = group.progress.counted_step if loaded_step(counted) else None  # a new optimizer begins a new count
+    # A new optimizer begins a new count.
+    earlier = group.progress.counted_step if loaded_step(counted) else None
     return group.with_progress(counted_step=max(earlier or 0, *(r.step or 0 for r in counted)))
 
 
 def follow_reporting(group: Group, ranks: Sequence[RankReport]) -> Group:
     """Decide whether the script reports its steps. A trainer may call keepstep.start() and then step down, at every start."""
-    # A short stage may begin and end between two reports. Its steps are still there after the rank has stepped down.
+    # A short stage may begin and end between two reports. Its steps are still there after the rank
+    # has stepped down.
     has_reported = any((r.step and not r.counted) or (r.reports_steps and r.restored is not None) for r in ranks)
     if not group.progress.reports_steps:
         begins = has_reported or (any(r.reports_steps for r in ranks) and not group.protection.has_stepped_down)

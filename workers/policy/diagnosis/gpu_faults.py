@@ -41,17 +41,21 @@ def find_gpu_fault(rank: RankReport) -> GpuFaultMatch | None:
     if rank.error is None:
         return printed
     raised = find_fault(f"{rank.error.type}: {rank.error.message}")
-    chained = find_fault("\n".join(line for line in rank.error.traceback.splitlines() if not line.startswith(" ")))  # without source code
-    if chained is not None and chained.fault in (GpuFault.USER, GpuFault.MEMORY):  # the script may have handled it
+    # Without source code.
+    chained = find_fault("\n".join(line for line in rank.error.traceback.splitlines() if not line.startswith(" ")))
+    # The script may have handled it.
+    if chained is not None and chained.fault in (GpuFault.USER, GpuFault.MEMORY):
         chained = None
-    if raised is None and printed is not None and MEANINGS[printed.fault] is not _BROKEN:  # it follows from the script's own error
+    # It follows from the script's own error.
+    if raised is None and printed is not None and MEANINGS[printed.fault] is not _BROKEN:
         printed = None
     return min(filter(None, (raised, chained, printed)), key=lambda found: found.fault, default=None)
 
 
 def describe_gpu_fault(rank: RankReport, found: GpuFaultMatch) -> str:
     """Return what happened, in the library's words."""
-    error, more = rank.error, MEANINGS[found.fault][2]
+    error = rank.error
+    more = MEANINGS[found.fault][2]
     if error is None or found.line not in f"{error.type}: {error.message}":
         return f"rank {rank.rank} failed with {_WATCHDOG.sub('', found.line)[:400]}{f' ({error.place})' if error else ''}{more}"
     return f"rank {rank.rank} raised {error.type}: {found.line.removeprefix(f'{error.type}: ')[:400]} ({error.place}){more}"

@@ -31,9 +31,12 @@ COLLECTIVES = (*PEERS, *(frame for row in FRAMEWORKS.values() for frame in row.m
 LOADER = ("(torch/utils/data/dataloader.py",)
 LOADER_IDLE = ("(multiprocessing/queues.py",)  # an idle worker
 INNERMOST = 8  # frames that show what a process is doing
-NAMED = frozenset({KernelWait.LOCK, KernelWait.FILE, KernelWait.SIGNAL, KernelWait.PROCESS})  # worth naming in a message
+# Worth naming in a message.
+NAMED = frozenset({KernelWait.LOCK, KernelWait.FILE, KernelWait.SIGNAL, KernelWait.PROCESS})
 NOTABLE_PROGRESS_S = 1.0
-TEXT_OF_RANK, TEXT_OF_ALL = 4096, 32_768  # characters of stacks in an incident
+# Characters of stacks in an incident.
+TEXT_OF_RANK = 4096
+TEXT_OF_ALL = 32_768
 
 
 @dataclass(frozen=True)
@@ -45,7 +48,8 @@ class GroupSilence:
     limit: float
     name: str
     steps: bool = True  # no steps; False: no log output and no CPU time, for scripts without steps
-    progress_s: float = 0.0  # for this long after ``since``, a rank still showed progress; the limit counts from then
+    # For this long after ``since``, a rank still showed progress; the limit counts from then.
+    progress_s: float = 0.0
 
     @property
     def over(self) -> bool:
@@ -79,15 +83,18 @@ class RankActivity(StrEnum):
 
 def classify_activity(rank: RankReport, stacks: RankStacks | None, on_gpus: bool, files: bool = True) -> RankActivity:
     """Return what a running rank is doing. ``files``: whether waiting for a file counts as stuck."""
-    if rank.os_state == STOPPED and not (stacks and stacks.own.works):  # cpulimit and similar tools stop processes briefly
+    # Cpulimit and similar tools stop processes briefly.
+    if rank.os_state == STOPPED and not (stacks and stacks.own.works):
         return RankActivity.STOPPED
     if stacks is None:
         return RankActivity.BUSY
-    if rank.drill == "hang" and stacks.own.waits_for is KernelWait.SIGNAL:  # a timer may end any other pause
+    # A timer may end any other pause.
+    if rank.drill == "hang" and stacks.own.waits_for is KernelWait.SIGNAL:
         return RankActivity.STUCK
     if stacks.pending is not None:
         return RankActivity.IN_COLLECTIVE
-    own, children = stacks.own, [c for c in stacks.children if c.os_state not in (None, "Z")]
+    own = stacks.own
+    children = [c for c in stacks.children if c.os_state not in (None, "Z")]
     loaders = [c for c in children if not _has_frame(c.frames[:INNERMOST], LOADER_IDLE)] if _has_frame(_inner_frames(own), LOADER) else None
     if loaders and any(c.os_state == STOPPED for c in loaders):
         return RankActivity.STOPPED
@@ -248,7 +255,8 @@ def _blame(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]) -> Han
     drilled = [r for r in living if r.drill == "hang"]
     if drilled:
         return drilled[0], "a drill paused its main thread inside the collective", FailureClass.INFRASTRUCTURE, None
-    if found := blame_by_collectives([stacks[r.rank] for r in by_step if r.rank in stacks]):
+    found = blame_by_collectives([stacks[r.rank] for r in by_step if r.rank in stacks])
+    if found:
         blamed = next((r for r in living if r.rank == found[0]), None)
         return blamed, found[1], unknown, _place(stacks, blamed) if blamed else None
     if by_step and (by_step[0].step or 0) < (by_step[-1].step or 0):

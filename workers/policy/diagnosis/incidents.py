@@ -57,8 +57,10 @@ def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: f
     role = f", in role {blamed.role}" if blamed and blamed.role else ""
     where = f"{role}, on node {blamed.place.label}" if blamed else ""
     steps = [r.step for r in group.ranks if r.step and r.generation == group.generation.number]
-    knows_step = group.progress.reports_steps or (group.progress.counted_step and steps)  # the saved account may be a minute old
-    if not steps and group.time_account.generation == group.generation.number:  # the coordinator was lost with all agents
+    # The saved account may be a minute old.
+    knows_step = group.progress.reports_steps or (group.progress.counted_step and steps)
+    # The coordinator was lost with all agents.
+    if not steps and group.time_account.generation == group.generation.number:
         steps = [group.time_account.step]
     restored = group.restore.reached_step if group.restore is not None else 0
     return Incident(
@@ -89,20 +91,23 @@ def with_lost_steps(incident: Incident, step: int | None, source: Source, newest
     """Return the incident with the number of lost steps. ``step``: training continued from it; None if unknown.
 
     ``newest_step``: the steps up to it are repeated on purpose."""
-    if incident.action == FollowUp.RESTART_RANK:  # the failure that ended its generation has lost these steps
+    # The failure that ended its generation has lost these steps.
+    if incident.action == FollowUp.RESTART_RANK:
         return incident
     incident = replace(incident, resumed_step=step, restored_from=source, lost_steps=None, verification_steps=0)
     if step is None or incident.last_step is None:
         return incident
     newest_step = step if newest_step is None else newest_step
-    last_step = max(incident.last_step, newest_step)  # the last reports may be older than the last snapshots
+    # The last reports may be older than the last snapshots.
+    last_step = max(incident.last_step, newest_step)
     return replace(incident, last_step=last_step, lost_steps=last_step - newest_step, verification_steps=newest_step - step)
 
 
 def resume_outage(incidents: Sequence[Incident], step: int, source: Source, newest_step: int | None) -> list[Incident]:
     """Return those of the open ``incidents`` that a restore changes. Ranks have not run between them, so the first has the whole loss."""
     counted = [i for i in incidents if not i.number and i.last_step is not None]
-    waiting = [i for i in counted if i.resumed_step is None] or counted[-1:]  # else the last restore has failed
+    # Else the last restore has failed.
+    waiting = [i for i in counted if i.resumed_step is None] or counted[-1:]
     later = (with_lost_steps(replace(i, last_step=0), step, source, newest_step) for i in waiting[1:])
     return [with_lost_steps(waiting[0], step, source, newest_step), *later] if waiting else []
 
@@ -114,10 +119,13 @@ def correct_outage(incidents: Sequence[Incident], last: LastStep | None, not_bef
     own = [i for i in incidents if i.attempt == last.attempt and i.generation <= last.generation and not i.number]
     if not own or not (incident := own[-1]).at_least or incident.last_step is None or incident.lost_steps is None:
         return []
-    earlier = (i for i in incidents[: incidents.index(incident)] if not i.number)  # keys start again if a coordinator loses its state
-    counted = sum(i.lost_steps or 0 for i in earlier if i.resumed_step == incident.resumed_step)  # an unseen restart may have kept them
+    # Keys start again if a coordinator loses its state.
+    earlier = (i for i in incidents[: incidents.index(incident)] if not i.number)
+    # An unseen restart may have kept them.
+    counted = sum(i.lost_steps or 0 for i in earlier if i.resumed_step == incident.resumed_step)
     unseen = max(0, last.step - incident.last_step - counted)
-    stopped_at = last.at + max(0, incident.last_step - last.step) * last.seconds  # not each step has metrics
+    # Not each step has metrics.
+    stopped_at = last.at + max(0, incident.last_step - last.step) * last.seconds
     at = stopped_at if not_before <= stopped_at < incident.at else incident.at
     return [replace(incident, at=at, last_step=incident.last_step + unseen, lost_steps=incident.lost_steps + unseen)]
 
@@ -127,7 +135,8 @@ def _list_open_incidents(group: Group) -> list[Incident]:
 
 
 def _update(group: Group, incidents: Iterable[Incident]) -> Group:
-    changed, recovery = {i.key: i for i in incidents}, group.recovery
+    changed = {i.key: i for i in incidents}
+    recovery = group.recovery
     if recovery is not None:
         recovery = replace(recovery, incident=changed.get(recovery.incident.key, recovery.incident))
     incidents = tuple(changed.get(i.key, i) for i in group.history.incidents)
@@ -177,12 +186,14 @@ def _describe_cost(group: Group, incident: Incident) -> str:
     """Return the lost steps of a recovery, and what was compared."""
     if incident.lost_steps is None:
         return ""
-    resumes, bound = group.verification.resumes, "at least " * incident.at_least
+    resumes = group.verification.resumes
+    bound = "at least " * incident.at_least
     verification = resumes[-1].verification if resumes else None
     if verification is Verification.DIFFERS:
         return f", {bound}{describe_lost_steps(group, incident.lost_steps + incident.verification_steps, differs=True)}"
     if group.log.doubts:
-        text, on_purpose = f", {bound}{describe_lost_steps(group, incident.lost_steps + incident.verification_steps)}", ""
+        text = f", {bound}{describe_lost_steps(group, incident.lost_steps + incident.verification_steps)}"
+        on_purpose = ""
     else:
         text = f", {bound}{describe_lost_steps(group, incident.lost_steps)}"
         on_purpose = f", {incident.verification_steps} repeated on purpose" if incident.verification_steps else ""
@@ -198,9 +209,11 @@ def close_incident(incident: Incident, at: float) -> Incident:
 
 def with_script_resume(incident: Incident, step: int | None) -> Incident:
     """Complete a closed incident of a script with counted steps. ``step``: that of its own checkpoint; None if unknown."""
-    if step is None or incident.last_step is None or step > incident.last_step:  # then the count has missed steps
+    # Then the count has missed steps.
+    if step is None or incident.last_step is None or step > incident.last_step:
         return replace(incident, resumed_step=step, lost_steps=None, recovery_seconds=None)
-    if step == 0:  # it has closed at the first repeated step, because catching up takes as long as the job so far
+    # It has closed at the first repeated step, because catching up takes as long as the job so far.
+    if step == 0:
         incident = replace(incident, recovery_seconds=None)
     return with_lost_steps(incident, step, Source.NONE)
 
@@ -209,10 +222,12 @@ def with_later_loss(incident: Incident, later: LaterStage | None) -> Incident:
     """Add the steps that a later stage has lost to a closed incident. If they are unknown, so is the sum."""
     if later is None or incident.lost_steps is None or incident.generation < later.first_generation:
         return incident
-    reached, step = later.starts.step_before, later.resumed_step
+    reached = later.starts.step_before
+    step = later.resumed_step
     if incident.generation != later.previous_generation or not reached or step is None or step > reached:
         return replace(incident, lost_steps=None, recovery_seconds=None)
-    return replace(incident, lost_steps=incident.lost_steps + reached - step, recovery_seconds=None)  # it has yet to catch up
+    # It has yet to catch up.
+    return replace(incident, lost_steps=incident.lost_steps + reached - step, recovery_seconds=None)
 
 
 def with_phases(recovery: RecoveryProgress, ranks: tuple[RankReport, ...], now: float) -> Incident:
@@ -238,14 +253,16 @@ def with_phases(recovery: RecoveryProgress, ranks: tuple[RankReport, ...], now: 
 def mark_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Group:
     """Mark the generation as training, and close open incidents."""
     if group.first:
-        started = min([now, *(r.ended_at for r in ranks if r.ended_at is not None)])  # ranks may have ended before we noticed
+        # Ranks may have ended before we noticed.
+        started = min([now, *(r.ended_at for r in ranks if r.ended_at is not None)])
         group = replace(group, started_at=started)
     outage = _list_open_incidents(group)
     group, incident = _close_all(group, ranks, now)
     if incident is not None:
         incident = _with_earlier(incident, [i for i in outage if i.key != incident.key])
         message = f"{incident.cause}: {_describe_recovery(group, incident)}{_describe_cost(group, incident)}"
-        if (step := group.replicas.uncompared_after) is not None:
+        step = group.replicas.uncompared_after
+        if step is not None:
             message += f"; a flipped bit after step {step} may go unnoticed, because the replicas were not compared in full"
         group = group.with_event(now, EventReason.RECOVERED, message, incident.blamed_rank)
     full = len(group.spec.nodes) == group.spec.resources.nodes  # then all sizes get another chance

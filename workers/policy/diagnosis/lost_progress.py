@@ -22,7 +22,8 @@ REMEDIES = {
 
 def remember_start(group: Group, now: float) -> Group:
     """Judge each generation's start once, by rank 0. Call it before the group takes the steps of its ranks."""
-    starts, rank = group.protection.starts, group.ranks[0]
+    starts = group.protection.starts
+    rank = group.ranks[0]
     if starts.generation != group.generation.number:
         step_before = group.progress.best_step if group.progress.reports_steps else group.progress.counted_step
         starts = replace(starts, generation=group.generation.number, kind=None, step_before=step_before)
@@ -35,13 +36,16 @@ def remember_start(group: Group, now: float) -> Group:
 
 def remember_later_stage(group: Group, now: float) -> Group:
     """Judge the starts of a ``LaterStage`` by the same rules. Call it after the group has taken the steps of its ranks."""
-    later, after_step = group.protection.later_stage, group.progress.best_step or 0
+    later = group.protection.later_stage
+    after_step = group.progress.best_step or 0
     if later and (later.after_step < after_step or group.ranks[0].counted):
-        group, later = group.with_protection(later_stage=None), None
+        group = group.with_protection(later_stage=None)
+        later = None
     if not _runs_later_stage(group.ranks[0], later):
         return group
     later = later or LaterStage(after_step, group.generation.number, starts=StartHistory(group.generation.number))
-    starts, rank = later.starts, _as_counted(group.ranks[0])
+    starts = later.starts
+    rank = _as_counted(group.ranks[0])
     if starts.generation != group.generation.number:
         later = replace(later, previous_generation=starts.generation, resumed_step=None)
         starts = replace(starts, generation=group.generation.number, kind=None, step_before=later.step)
@@ -59,7 +63,8 @@ def _runs_later_stage(rank: RankReport, later: LaterStage | None) -> bool:
         return False
     if rank.step or rank.restored is not None:
         return rank.has_stepped_down
-    # A restart may skip the finished stage. Only a later stage that made the script's first counted update has fingerprints.
+    # A restart may skip the finished stage. Only a later stage that made the script's first counted
+    # update has fingerprints.
     return bool(rank.updates and later and (later.starts.first_update or later.starts.generation == rank.generation))
 
 
@@ -71,9 +76,11 @@ def _as_counted(rank: RankReport) -> RankReport:
 
 def _follow_start(starts: StartHistory, rank: RankReport, shows_no_steps: bool) -> StartHistory:
     """``shows_no_steps``: a restarted training has never shown a step, and probably never will."""
-    if rank.counted and rank.first_update is None:  # the script has switched its optimizer, or loaded a state later
+    # The script has switched its optimizer, or loaded a state later.
+    if rank.counted and rank.first_update is None:
         if starts.kind is StartKind.RESUMED and starts.switched_in not in (None, starts.generation):
-            starts = replace(starts, kind=StartKind.UNVERIFIED)  # the proof covers only the training before the switch
+            # The proof covers only the training before the switch.
+            starts = replace(starts, kind=StartKind.UNVERIFIED)
         starts = replace(starts, first_update=None, switched_in=starts.generation)
     if starts.kind is not None or not (rank.step or shows_no_steps):
         return starts
@@ -94,7 +101,8 @@ def judge_start(starts: StartHistory, rank: RankReport) -> StartKind:
         return StartKind.RESUMED if rank.restored else StartKind.STARTED_OVER
     if rank.loaded_step:  # a script may load the same checkpoint at every start
         return StartKind.STARTED_OVER if rank.loaded_step == starts.first_step else StartKind.RESUMED
-    first, newest = starts.first_update, rank.first_update
+    first = starts.first_update
+    newest = rank.first_update
     if first is None or newest is None:
         return StartKind.UNVERIFIED
     if newest.has_optimizer_state and not first.has_optimizer_state:

@@ -49,7 +49,8 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
     if group.spec.restart.resume is not None:
         return DECLARED
     has_resumed = group.protection.starts.kind is StartKind.RESUMED and any(rank.counted for rank in group.ranks)
-    if later := group.later_stage:
+    later = group.later_stage
+    if later:
         has_resumed = later.starts.kind is StartKind.RESUMED
     return PROVEN if has_resumed else lowest
 
@@ -79,10 +80,13 @@ def _has_run(group: Group, seconds: float, now: float) -> bool:
 
 def judge_protection(group: Group, ranks: Sequence[RankReport], now: float) -> FailureVerdict | None:
     """Return a verdict if the job demands more. A script that shows nothing may still be loading, so it gets ``timeouts.start_s``."""
-    report, demanded, start_s = group.protection.report, group.spec.restart.min_protection, group.spec.timeouts.start_s
+    report = group.protection.report
+    demanded = group.spec.restart.min_protection
+    start_s = group.spec.timeouts.start_s
     if report is None or not report.level.is_below(demanded):
         return None
-    # A rank with snapshots may be ahead of the others, while the job still has the level from their long start.
+    # A rank with snapshots may be ahead of the others, while the job still has the level from their
+    # long start.
     shown = [rank for rank in ranks if _find_report(rank) not in (None, SNAPSHOTS)]
     if not shown and not _has_run(group, start_s, now):
         return None

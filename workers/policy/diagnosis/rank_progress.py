@@ -21,8 +21,11 @@ from workers.policy.model.observation import GroupObservation
 
 EXIT_S = 5.0  # a rank whose script raised an exception has this long to exit
 QUIET_S = 1.0  # a script that has not called keepstep.start() by then reports no steps
-HANG_S, HANG_FACTOR = 600.0, 3.0  # ``auto``: HANG_FACTOR times the longest harmless pause, at least HANG_S
-SUSPICIOUS_S, SUSPICIOUS_STEPS = 8.0, 3.0
+# ``auto``: HANG_FACTOR times the longest harmless pause, at least HANG_S.
+HANG_S = 600.0
+HANG_FACTOR = 3.0
+SUSPICIOUS_S = 8.0
+SUSPICIOUS_STEPS = 3.0
 REPORT_DELAY_S = 0.5  # if a heartbeat is this late, the agent is silent, not its ranks
 
 
@@ -44,14 +47,18 @@ def training_since(group: Group, ranks: tuple[RankReport, ...], now: float) -> f
         return ranks[0].updates.first_step_at
     if group.expects_steps or any(r.reports_steps for r in ranks):
         return None
-    if any(r.protection == LATER_LOOP and r.restored is None for r in ranks):  # the restored state belongs to a stage after that loop
+    # The restored state belongs to a stage after that loop.
+    if any(r.protection == LATER_LOOP and r.restored is None for r in ranks):
         return None
     launched = max(r.started_at or now for r in ranks)
     is_draining = any(node.index in group.membership.draining for node in group.spec.nodes)
-    if (later := group.protection.later_stage) and later.step is not None and not is_draining:
-        return max(r.phase_at or launched for r in ranks) + group.spec.timeouts.start_s  # its first update shows what was lost
+    later = group.protection.later_stage
+    if later and later.step is not None and not is_draining:
+        # Its first update shows what was lost.
+        return max(r.phase_at or launched for r in ranks) + group.spec.timeouts.start_s
     if group.progress.counted_step is not None and not is_draining:
-        return None if all(r.counted for r in ranks) else launched + group.spec.timeouts.start_s  # the script may have no steps left
+        # The script may have no steps left.
+        return None if all(r.counted for r in ranks) else launched + group.spec.timeouts.start_s
     return launched if group.recovery is not None else launched + QUIET_S
 
 
@@ -96,7 +103,8 @@ def is_unattached(group: Group, ranks: tuple[RankReport, ...]) -> bool:
 def _unreported_silence(group: Group, seen: GroupObservation, alive: dict[int, RankReport], now: float) -> GroupSilence | None:
     """Watch a script that reports no steps. It cannot announce an evaluation, so the time between counted steps has no limit."""
     quiet = None
-    if limit := group.spec.timeouts.silence_s:
+    limit = group.spec.timeouts.silence_s
+    if limit:
         age = _age(group, seen, alive, now, lambda status: status.quiet)
         quiet = GroupSilence(age, now - age, limit, "timeouts.silence_s", steps=False)
     if (group.progress.counted_step is None and not group.progress.reports_steps) or (quiet and quiet.over):
@@ -118,7 +126,8 @@ def _age(
         if rank in alive
     }
     stopped = [age for rank, age in ages.items() if alive[rank].os_state == STOPPED]
-    return max([min(ages.values(), default=0.0), *stopped])  # other ranks do not excuse a stopped process
+    # Other ranks do not excuse a stopped process.
+    return max([min(ages.values(), default=0.0), *stopped])
 
 
 def stack_check_delay_s(group: Group, ranks: tuple[RankReport, ...]) -> float:
@@ -137,7 +146,8 @@ def can_unstage(group: Group, ranks: tuple[RankReport, ...]) -> bool:
 def _limit(group: Group, rank: RankReport) -> tuple[float, str]:
     """Return how many seconds a rank may go without a step in its phase, and the setting behind this limit."""
     start = (group.spec.timeouts.start_s, "timeouts.start_s")
-    if rank.step is None or rank.phase in (RankPhase.START, RankPhase.RESTORE):  # the first step compiles and warms up
+    # The first step compiles and warms up.
+    if rank.step is None or rank.phase in (RankPhase.START, RankPhase.RESTORE):
         return start
     hang_s = group.spec.timeouts.hang_s
     between_steps = (max(HANG_S, HANG_FACTOR * group.progress.longest_pause) if hang_s == "auto" else hang_s, "timeouts.hang_s")

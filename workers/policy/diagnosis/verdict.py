@@ -34,9 +34,10 @@ SECONDARY = (
     *(text for errors in _FRAMEWORK_ERRORS for text in errors.lost_peer),
     *LOST_PEER_ABORTS,
 )
-# With these, a healthy worker reports an error in the chief's function. The gRPC codes mean: invalid argument, not found, permission
-# denied, out of memory, end of data, damaged data.
-REMOTE_OPERATION, REMOTE_USER_ERRORS = ("Detected at node",), tuple(f"grpc_status:{code}" for code in (3, 5, 7, 8, 11, 15))
+# With these, a healthy worker reports an error in the chief's function. The gRPC codes mean:
+# invalid argument, not found, permission denied, out of memory, end of data, damaged data.
+REMOTE_OPERATION = ("Detected at node",)
+REMOTE_USER_ERRORS = tuple(f"grpc_status:{code}" for code in (3, 5, 7, 8, 11, 15))
 ADDRESS_IN_USE = ("EADDRINUSE", "Address already in use", "address already in use")
 OUT_OF_MEMORY_TYPES = (
     "MemoryError",
@@ -64,7 +65,8 @@ NEVER_DISK_FULL = (
     "ValueError",
     "ZeroDivisionError",
 )
-KERAS_3_FIT_WORDS = ("Attempt to convert a value (PerReplica", ".fit(", "/keras/src/")  # all of them
+# All of them.
+KERAS_3_FIT_WORDS = ("Attempt to convert a value (PerReplica", ".fit(", "/keras/src/")
 OUR_BUG = "this is a bug in KeepStep"
 STALE_STATE_TYPES = ("StateUnavailable",)
 DRILL_EXIT_CODE = int(signals.SIGRTMIN) + 1
@@ -111,7 +113,8 @@ def is_secondary_failure(rank: RankReport) -> bool:
     """Return whether the rank failed only because it lost a peer."""
     if not has_failed(rank):
         return False
-    if (found := _gpu_error(rank)) is not None:
+    found = _gpu_error(rank)
+    if found is not None:
         vague = found.fault >= GpuFault.SYSTEM and any(words in _gpu_messages(rank) for words in SECONDARY)
         return vague or found.fault in gpu_faults.WAITED
     if _only_signal(rank):
@@ -137,7 +140,8 @@ def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
         evidence = f"the launcher on node {first.place.label} exited, which ended its ranks"
         signature = f"launcher_lost {first.node_index}"
         return FailureVerdict(FailureClass.INFRASTRUCTURE, FailureCause.LAUNCHER_LOST, None, evidence, signature, first.ended_at or 0.0)
-    if (found := _gpu_error(first)) is not None:
+    found = _gpu_error(first)
+    if found is not None:
         return _judge_gpu_error(first, found)
     return _judge_signal(first) if _only_signal(first) else _judge_exit(first)
 
@@ -201,13 +205,16 @@ def _gpu_error(rank: RankReport) -> GpuFaultMatch | None:
 
 def _is_ambiguous(rank: RankReport) -> bool:
     """Return whether another rank's failure may have caused this one's. NCCL reports some lost peers as system errors."""
-    return (found := _gpu_error(rank)) is not None and found.fault >= GpuFault.SYSTEM
+    found = _gpu_error(rank)
+    return found is not None and found.fault >= GpuFault.SYSTEM
 
 
 def _judge_gpu_error(rank: RankReport, found: GpuFaultMatch) -> FailureVerdict:
     kind, cause, _ = gpu_faults.MEANINGS[GpuFault.LOST_PEER if is_secondary_failure(rank) else found.fault]
-    evidence, excerpt = gpu_faults.describe_gpu_fault(rank, found), gpu_faults.extract_excerpt(rank, found)
-    # Kernels run behind the script, so one error shows at changing places. Running out of memory does not.
+    evidence = gpu_faults.describe_gpu_fault(rank, found)
+    excerpt = gpu_faults.extract_excerpt(rank, found)
+    # Kernels run behind the script, so one error shows at changing places. Running out of memory
+    # does not.
     signature = f"{rank.error.type} at {rank.error.place}" if rank.error and found.fault is GpuFault.MEMORY else found.text
     return FailureVerdict(kind, cause, rank.rank, evidence, signature, rank.ended_at or 0.0, excerpt, rank.exit_code, rank.signal)
 
@@ -215,11 +222,16 @@ def _judge_gpu_error(rank: RankReport, found: GpuFaultMatch) -> FailureVerdict:
 def _judge_signal(rank: RankReport) -> FailureVerdict:
     assert rank.signal is not None
     name = signals.Signals(rank.signal).name if rank.signal in set(signals.Signals) else f"signal {rank.signal}"
-    who = f" rank {rank.rank}" if rank.signal in KILLS else ""  # a crash of the program may hit any rank
-    kind, cause, signature = FailureClass.INFRASTRUCTURE, FailureCause.SIGNAL, f"signal {name}{who}"
+    # A crash of the program may hit any rank.
+    who = f" rank {rank.rank}" if rank.signal in KILLS else ""
+    kind = FailureClass.INFRASTRUCTURE
+    cause = FailureCause.SIGNAL
+    signature = f"signal {name}{who}"
     how = f", sent by drill {rank.drill}" if rank.drill else ""
     if rank.signal == signals.SIGKILL and rank.oom_killed is not None and rank.drill != "kill":
-        kind, cause, signature = FailureClass.OUT_OF_MEMORY, FailureCause.OOM_KILLED, "oom_killed"
+        kind = FailureClass.OUT_OF_MEMORY
+        cause = FailureCause.OOM_KILLED
+        signature = "oom_killed"
         how = f": {rank.oom_killed}" + (f" (drill {rank.drill})" if rank.drill else "")
     evidence = f"rank {rank.rank} was killed by {name}{how}"
     at = rank.ended_at or 0.0
@@ -285,8 +297,8 @@ def _is_disk_full(rank: RankReport) -> bool:
     return _message_has(rank, DISK_FULL_WORDS) or (rank.disk_full is not None and not _type_is(rank, NEVER_DISK_FULL))
 
 
-# Classifies exceptions and exit codes; the first row that applies counts. Columns: condition, class, cause (None: "exception" or
-# "exit_code"), addition to the evidence.
+# Classifies exceptions and exit codes; the first row that applies counts. Columns: condition,
+# class, cause (None: "exception" or "exit_code"), addition to the evidence.
 CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, FailureCause | None, str], ...] = (
     (
         lambda r: r.error is not None and r.error.raised_by_keepstep,

@@ -22,7 +22,9 @@ from workers.policy.model.checkpoint_actions import SaveCheckpoint
 from workers.policy.model.group import CoordinatorState, Group, Transition
 from workers.policy.model.observation import GroupObservation
 
-PATIENCE_STEPS, PATIENCE_S = 100, 600.0  # for a script to restore its weights; learning-rate finders usually make 100 steps in all
+# For a script to restore its weights; learning-rate finders usually make 100 steps in all.
+PATIENCE_STEPS = 100
+PATIENCE_S = 600.0
 _WEIGHTS = "keepstep:weights"  # in ``Generation.nonfinite``
 _MAY_RESTART = (CoordinatorState.TRAINING, CoordinatorState.FINISHING)
 _HAS_CHOSEN = (
@@ -65,7 +67,8 @@ def is_nan_in_doubt(group: Group, step: int) -> bool:
 
 def _may_recover(group: Group, ranks: list[RankReport]) -> bool:
     """Return whether the weights are NaN, but the script may still restore them."""
-    restart, affected = group.spec.restart, [rank for rank in ranks if rank.nan_since]
+    restart = group.spec.restart
+    affected = [rank for rank in ranks if rank.nan_since]
     if not affected or restart.stop_on_nan or restart.divergence == "warn":
         return False
     if group.stage is not CoordinatorState.TRAINING or any(rank.failed_at or has_failed(rank) for rank in ranks):
@@ -74,10 +77,13 @@ def _may_recover(group: Group, ranks: list[RankReport]) -> bool:
 
 
 def _has_lasted(group: Group, rank: RankReport) -> bool:
-    steps, tries = (rank.step or 0) - rank.nan_since, count_rollbacks(group, FailureCause.NON_FINITE, rank.nan_since)
-    if steps >= PATIENCE_STEPS or tries > 1:  # NaN that makes the ranks hang would otherwise roll back forever
+    steps = (rank.step or 0) - rank.nan_since
+    tries = count_rollbacks(group, FailureCause.NON_FINITE, rank.nan_since)
+    # NaN that makes the ranks hang would otherwise roll back forever.
+    if steps >= PATIENCE_STEPS or tries > 1:
         return True
-    return not tries and steps * (rank.step_seconds or 0.0) >= PATIENCE_S  # time alone never ends a job
+    # Time alone never ends a job.
+    return not tries and steps * (rank.step_seconds or 0.0) >= PATIENCE_S
 
 
 def _mention_nan(group: Group, ranks: list[RankReport], now: float) -> Group | None:
@@ -100,7 +106,8 @@ def _find_in_samples(ranks: list[RankReport]) -> _NanFinding | None:
     first = min((rank for rank in ranks if rank.nan_since), key=lambda rank: rank.nan_since, default=None)
     if first is None:
         return None
-    earliest, step = (first.finite_step or first.restored or 0) + 1, first.nan_since
+    earliest = (first.finite_step or first.restored or 0) + 1
+    step = first.nan_since
     when = f"became NaN in one of the steps {earliest} to {step}" if earliest < step else f"have been NaN since step {step}"
     return _NanFinding(step, first.rank, f"the weights of rank {first.rank} {when}")
 
@@ -115,9 +122,11 @@ def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | 
     if not newest.ruined or newest.generation != group.generation.number:
         return None
     is_unsampled = all((rank.finite_step or 0) < newest.step for rank in ranks)
-    if not is_unsampled and any(rank.nan_step for rank in ranks):  # the samples saw the NaN come and go
+    # The samples saw the NaN come and go.
+    if not is_unsampled and any(rank.nan_step for rank in ranks):
         return None
-    compared = group.stored.checkpoints if ranks else group.stored.checkpoints[-2:]  # lost reports may have cleared older NaN
+    # Lost reports may have cleared older NaN.
+    compared = group.stored.checkpoints if ranks else group.stored.checkpoints[-2:]
     was_clean = any(not checkpoint.ruined for checkpoint in compared)
     if is_unsampled + was_clean + (not newest.finite) < 2:
         return None
@@ -135,7 +144,8 @@ def _find_in_metrics(group: Group, ranks: list[RankReport]) -> _NanFinding | Non
         return None
     names = ", ".join(name for name, _ in first.nonfinite)
     evidence = f"rank {first.rank} has reported NaN or infinite values of {names} since step {first.nonfinite_since}"
-    return _NanFinding(first.nonfinite_since, first.rank, evidence, lag=1)  # a loss comes from the weights of the step before
+    # A loss comes from the weights of the step before.
+    return _NanFinding(first.nonfinite_since, first.rank, evidence, lag=1)
 
 
 def _has_snapshots(group: Group) -> bool:
@@ -150,7 +160,8 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
         return group.with_event(
             now, EventReason.DIVERGED, f"{nan.evidence}. The job goes on, because it has `restart.divergence: warn`", nan.rank
         )
-    group = replace(group, checkpointing=replace(group.checkpointing, missed=False))  # the repeated steps bring that checkpoint
+    # The repeated steps bring that checkpoint.
+    group = replace(group, checkpointing=replace(group.checkpointing, missed=False))
     if group.stage not in _MAY_RESTART:
         group = group.with_event(now, EventReason.DIVERGED, f"{nan.evidence}. The next start goes back to an earlier checkpoint", nan.rank)
         return abandon_states(group, verdict.cause, good_step, nan.step)

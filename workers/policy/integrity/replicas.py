@@ -37,7 +37,9 @@ SCRIPT = (
 EDITED = "step {step} is not saved, because the script changed the weights of only some ranks after it. Change them on all ranks"
 UNSAVED = "a training ended before its differing replicas were saved, so KeepStep repeats the steps since the last checkpoint to save them"
 UNCOMPARED = ". Its replicas were not compared in full, because the ranks had ended. If you doubt it, use an earlier checkpoint"
-SEPARATING_S = 60.0  # ranks that train on for this long without separate snapshots cannot take them, as for lack of memory
+# Ranks that train on for this long without separate snapshots cannot take them, as for lack of
+# memory.
+SEPARATING_S = 60.0
 
 
 def judge_digests(digests: RanksByDigest, ranks_per_node: int, may_repair: bool) -> ReplicaDifference | None:
@@ -50,7 +52,8 @@ def judge_digests(digests: RanksByDigest, ranks_per_node: int, may_repair: bool)
     usual, *others = sorted(by_value.values(), key=lambda ranks: (-len(ranks), min(ranks)))
     outliers = [rank for ranks in others for rank in ranks]
     has_majority = len(usual) > len(outliers)
-    first, occasions = next(iter(digests)), {digest.occasion for digest in digests}
+    first = next(iter(digests))
+    occasions = {digest.occasion for digest in digests}
     found = ReplicaDifference(first.generation, first.step, (min(usual), min(outliers)), ReplicaRemedy.SEPARATE)
     if DigestOccasion.EDITED in occasions:
         return replace(found, remedy=ReplicaRemedy.SKIP_STEP) if first.separate_from is None else None
@@ -62,7 +65,8 @@ def judge_digests(digests: RanksByDigest, ranks_per_node: int, may_repair: bool)
         return replace(found, why_script="They differ again after a restart")
     if len(others) > 1 and not has_majority:
         return replace(found, why_script="Most ranks differ")
-    is_one_node = len({rank // ranks_per_node for rank in outliers}) == 1  # a restart from memory spreads an error over its node
+    # A restart from memory spreads an error over its node.
+    is_one_node = len({rank // ranks_per_node for rank in outliers}) == 1
     return replace(found, remedy=ReplicaRemedy.ROLL_BACK, outlier=min(outliers) if has_majority and is_one_node else None)
 
 
@@ -78,9 +82,11 @@ def compare_replicas(group: Group, seen: GroupObservation, now: float) -> tuple[
     for step, digests in _choose_comparable(group, seen, by_step):
         if group.replicas.compares(step) and (found := judge_digests(digests, group.spec.resources.processes_per_node, _may_repair(group))):
             group = group.with_replicas(difference=replace(found, found_at=now))
-            if found.remedy is ReplicaRemedy.ROLL_BACK and group.stage is CoordinatorState.STOPPING:  # the ranks restart anyway
+            # The ranks restart anyway.
+            if found.remedy is ReplicaRemedy.ROLL_BACK and group.stage is CoordinatorState.STOPPING:
                 group = abandon_states(group, FailureCause.REPLICAS_DIFFER, step - 1, step)
-    if (found := group.replicas.difference) is None:
+    found = group.replicas.difference
+    if found is None:
         return group, ()
     if found.separate_from is None and not found.stage_is_unsaved:
         group = group.with_replicas(difference=_follow_separation(group, found, by_step, now))
@@ -131,7 +137,8 @@ def is_uncompared(group: Group, seen: GroupObservation, step: int) -> bool:
     by_step = _collect_digests(group, seen)
     statuses = [agent.status for agent in list_state_holders(group, seen) if agent.status]
     is_unknown = group.membership.needs_copy and group.spec.world_size > 1 and not any(status.sketches for status in statuses)
-    has_replicas = is_unknown or any(status.replicas or status.replica_samples for status in statuses)  # a holder has only the samples
+    # A holder has only the samples.
+    has_replicas = is_unknown or any(status.replicas or status.replica_samples for status in statuses)
     return (
         has_replicas
         and group.stage is not CoordinatorState.TRAINING
@@ -144,7 +151,8 @@ def note_uncompared(group: Group, seen: GroupObservation, restore: RestoreOrder)
     stored = _stored_step(group)
     is_shared = restore.source is Source.PEER or group.spec.resources.processes_per_node > 1
     is_new = restore.source in (Source.MEMORY, Source.PEER) and restore.step > stored
-    was_noted = not group.generation.training and group.replicas.uncompared_after is not None  # by a start that failed
+    # By a start that failed.
+    was_noted = not group.generation.training and group.replicas.uncompared_after is not None
     may_hide = is_new and (was_noted or (is_shared and is_uncompared(group, seen, restore.step)))
     return group.with_replicas(uncompared_after=stored if may_hide else None)
 

@@ -20,7 +20,8 @@ from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision
 from workers.policy.model.group_state import RecoveryProgress
 
-NEAR_STEPS = 100  # GPUs round differently each time, so a fault of the script may return a little later
+# GPUs round differently each time, so a fault of the script may return a little later.
+NEAR_STEPS = 100
 
 
 def count_rollbacks(group: Group, cause: FailureCause, bad_step: int) -> int:
@@ -40,7 +41,8 @@ def is_past_rollback(rollback: Rollback, step: int) -> bool:
 
 def roll_back(group: Group, now: float, verdict: FailureVerdict, good_step: int, bad_step: int) -> GroupDecision:
     """Record an incident, and restart from the newest checkpoint up to ``good_step``. ``bad_step``: where the fault showed."""
-    kind = FailureClass.UNKNOWN if verdict.kind is FailureClass.USER else verdict.kind  # only a fault that returns is the script's
+    # Only a fault that returns is the script's.
+    kind = FailureClass.UNKNOWN if verdict.kind is FailureClass.USER else verdict.kind
     incident = replace(_open_incident(group, verdict, now), kind=kind, action_reason="the job rolls back")
     group = put_incident(abandon_states(group, verdict.cause, good_step, bad_step), incident).with_event(
         now, EventReason.FAILURE, incident.message, verdict.rank
@@ -53,7 +55,8 @@ def stop_ruined(group: Group, now: float, verdict: FailureVerdict, good_step: in
     """Fail the job without saving its state, and name the command that continues from a good one."""
     restored = max((each.good_step for each in group.protection.rollbacks[-1:] if each.good_step <= good_step), default=0)
     group = abandon_states(group, verdict.cause, good_step, good_step + 1)
-    step, retry = group.checkpoint_step or restored, f"keepstep retry {group.spec.job_id}"
+    step = group.checkpoint_step or restored
+    retry = f"keepstep retry {group.spec.job_id}"
     command = f"{retry} --step {step}" if step > _first_step(group) else retry
     why = f"{why}. To continue, run `{command}`, and add your fix with --set or --working-dir"
     incident = replace(_open_incident(group, verdict, now), action=FollowUp.STOP, action_reason=why)

@@ -20,7 +20,8 @@ from workers.policy.model.group import Group
 PAUSE_SHARE = 0.02  # of the time that the job has trained since its last error
 LONGEST_PAUSE_S = 180.0
 MAX_CRASH_RERUN_STEPS = 2
-MAX_FAILED_RERUNS = 2  # that crash before they reach the step. The repetition itself may be the cause
+# That crash before they reach the step. The repetition itself may be the cause.
+MAX_FAILED_RERUNS = 2
 ERRORS = (FailureCause.EXCEPTION, FailureCause.EXIT_CODE)
 CRASHES = (*ERRORS, FailureCause.SIGNAL, FailureCause.HANG)  # a node or the script may cause these
 CRASH_CLASSES = (FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN)
@@ -34,7 +35,8 @@ def choose_pause(group: Group, blamed: RankReport, now: float) -> int:
     """Return the seconds before the next try. ``group`` lacks the new failure."""
     step = group.progress.reached_step or 0
     own_steps = step - (group.spec.origin.step if group.spec.origin else 0)
-    trained_s = max(now - (group.started_at or now), own_steps * (blamed.step_seconds or 0.0))  # steps also cover earlier attempts
+    # Steps also cover earlier attempts.
+    trained_s = max(now - (group.started_at or now), own_steps * (blamed.step_seconds or 0.0))
     since_errors = [now - f.at for f in group.history.failures if f.kind == FailureClass.USER and (not step or f.step != step)]
     return int(min(LONGEST_PAUSE_S, PAUSE_SHARE * min([trained_s, *since_errors])))
 
@@ -46,7 +48,8 @@ def is_crash(failure: Failure) -> bool:
 def request_rerun(group: Group, crash: Failure, blamed: RankReport | None) -> Failure:
     """Add the step whose code may have caused a crash or hang. ``group`` lacks the new failure."""
     rank = blamed or min(group.ranks, key=lambda each: each.step or 0, default=None)
-    if rank is None or rank.restored is None or not rank.step or rank.step < (crash.step or 0) - 1:  # other ranks may be a step ahead
+    # Other ranks may be a step ahead.
+    if rank is None or rank.restored is None or not rank.step or rank.step < (crash.step or 0) - 1:
         return crash
     earlier = [f for f in group.history.failures if f.signature == crash.signature]
     is_second = _count_crashes(group, rank.step) > 0 or any(f.may_skip for f in earlier[-1:])

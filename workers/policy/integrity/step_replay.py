@@ -41,7 +41,8 @@ def plan_repeat(group: Group, seen: GroupObservation, newest: RestoreOrder, now:
     """Return what to restore and to hold in memory, given the ``newest`` state."""
     group = group.with_verification(obstacle="")
     uses_slots = newest.source in (Source.MEMORY, Source.PEER) and newest.world_size is None
-    if (unsaved := group.step_to_keep) is not None:
+    unsaved = group.step_to_keep
+    if unsaved is not None:
         if uses_slots and (unsaved == newest.step or (unsaved < newest.step and is_in_all_slots(group, seen, unsaved))):
             return group.with_verification(obstacle=STILL_HELD), replace(newest, held_step=unsaved)
         text = f"step {unsaved}, the state from before the resume that differed, left the nodes' memory before it could be saved"
@@ -53,7 +54,8 @@ def plan_repeat(group: Group, seen: GroupObservation, newest: RestoreOrder, now:
     headers = _list_sketches(group, seen)
     older = find_older_states(group, seen, newest) if headers else {}
     usable = [header for header in headers if header.base_step in older]
-    if (base := choose_rerun_base(group, newest.step, usable)) is not None:
+    base = choose_rerun_base(group, newest.step, usable)
+    if base is not None:
         return group, replace(older[base], newest_step=newest.step, held_step=newest.step)
     if any(header.base_step == newest.step for header in headers):
         return group, replace(newest, held_step=newest.step)
@@ -98,11 +100,13 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
     restored = [
         rank for rank in group.ranks if rank.generation == before.generation.number and rank.restored_at and not rank.has_stepped_down
     ]
-    steps = [rank.step or 0 for rank in restored if rank.first_step_at or rank.exit_code != 0]  # the others have skipped their loop
+    # The others have skipped their loop.
+    steps = [rank.step or 0 for rank in restored if rank.first_step_at or rank.exit_code != 0]
     if all(step >= restore.newest_step for step in steps):
         return group
     if group.stage is CoordinatorState.STOPPING and is_crash_untested(group, restore.newest_step):
-        return revoke_skip(group, restore.newest_step)  # the next start writes these files again, or warns
+        # The next start writes these files again, or warns.
+        return revoke_skip(group, restore.newest_step)
     return group.with_event(now, EventReason.WORK_SKIPPED, STALE_FILES.format(base=restore.step, newest=restore.newest_step))
 
 
@@ -117,12 +121,15 @@ def is_doubtful_repeat(group: Group, step: int) -> bool:
 
 def has_hold_cost_checkpoint(group: Group) -> bool:
     """Return whether the ranks have passed the first periodic checkpoint after the held step, and none was tried since."""
-    restore, every, state = group.restore, group.spec.checkpoint.every_steps, group.checkpointing
+    restore = group.restore
+    every = group.spec.checkpoint.every_steps
+    state = group.checkpointing
     if restore is None or restore.held_step is None or not isinstance(every, int):
         return False
     due = (restore.reached_step // every + 1) * every
     tried = max(state.asked, state.failed, *((c.generation, c.step) for c in group.stored.checkpoints))
-    return tried < (group.generation.number, due) and all((rank.step or 0) > due + 1 for rank in group.ranks)  # a pin may be one step late
+    # A pin may be one step late.
+    return tried < (group.generation.number, due) and all((rank.step or 0) > due + 1 for rank in group.ranks)
 
 
 def is_only_held(group: Group, seen: GroupObservation) -> bool:

@@ -24,7 +24,8 @@ _BEST_FIRST = (Verification.EXACT, Verification.CLOSE, Verification.UNVERIFIED, 
 
 def is_resume_proven(group: Group, headers: Collection[SketchHeader]) -> bool:
     """Return whether a resume of this job and stage has passed, according to the newest sketches."""
-    if last_clear_verdict(group) is Verification.DIFFERS:  # the sketches that say so may be lost with their node
+    # The sketches that say so may be lost with their node.
+    if last_clear_verdict(group) is Verification.DIFFERS:
         return False
     newest = max(((header.generation, header.step) for header in headers), default=None)
     verdicts = {header.last_verification for header in headers if (header.generation, header.step) == newest}
@@ -60,7 +61,8 @@ def merge_verdicts(verdicts: Collection[MergedVerdict]) -> MergedVerdict | None:
 
     if not verdicts:
         return None
-    answered, compared = sum(each.answered for each in verdicts), sum(each.compared for each in verdicts)
+    answered = sum(each.answered for each in verdicts)
+    compared = sum(each.compared for each in verdicts)
     return replace(max(verdicts, key=severity), answered=answered, compared=compared)
 
 
@@ -106,13 +108,15 @@ def judge_resume(group: Group, seen: GroupObservation, now: float, is_over: bool
 
 
 def _is_past_verdict(rank: RankReport) -> bool:
-    if rank.new_step_at is None or rank.step_at is None or rank.counted:  # the generation trains without reporting steps
+    # The generation trains without reporting steps.
+    if rank.new_step_at is None or rank.step_at is None or rank.counted:
         return True
     return rank.step_at - rank.new_step_at > VERDICT_S
 
 
 def _describe(group: Group, merged: MergedVerdict) -> str:
-    detail, world_size = merged.worst.detail, group.spec.world_size
+    detail = merged.worst.detail
+    world_size = group.spec.world_size
     if not merged.compared:
         return ". ".join(filter(None, (detail, group.verification.obstacle)))
     if world_size > 1 and not merged.worst.verification.has_passed:

@@ -110,7 +110,8 @@ def _problem(group: Group, spare: SpareNode, agent: AgentObservation, now: float
     """Return why a spare is of no use, or None."""
     start_s = group.spec.timeouts.start_s
     if agent.status is not None and agent.status.problem:
-        return None if agent.status.input_changed and group.membership.lost else agent.status.problem  # the former ends the job
+        # The former ends the job.
+        return None if agent.status.input_changed and group.membership.lost else agent.status.problem
     if spare.warming_since is not None and now - spare.warming_since > group.spec.ready_s:
         return f"it was not ready within timeouts.start_s = {start_s:g} s" + " and timeouts.prepare_s" * group.spec.prepares
     starting = agent.status is None and not agent.node_lost
@@ -134,7 +135,8 @@ def shun_node(group: Group, place: NodePlace, now: float) -> Group:
 
 def build_node_report(group: Group) -> NodeReport:
     """Return which nodes the group holds and how many more it wants."""
-    membership, lacking = group.membership, _count_missing_nodes(group)
+    membership = group.membership
+    lacking = _count_missing_nodes(group)
     ending = group.end is not None or group.result.outcome is not None or membership.should_vacate
     return NodeReport(
         held=frozenset(place.index for place in (*group.members, *membership.retired)) - membership.copy.indexes,
@@ -191,7 +193,8 @@ def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
     present = [place for place in current if place.index not in membership.lost]
     blamed = group.recovery.incident.blamed_node if group.recovery else None
     draining = [place for place in present if place.index in membership.draining]
-    draining.sort(key=lambda place: (place.index in membership.sick, place.node_id == blamed))  # the last ones go first
+    # The last ones go first.
+    draining.sort(key=lambda place: (place.index in membership.sick, place.node_id == blamed))
     ready = [spare.place for spare in membership.spares if spare.warming_since is None]
     staying = [place for place in present if place.index not in membership.draining]
     on_machine = Counter(place.name for place in staying if place.name)
@@ -211,7 +214,8 @@ def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
 
 def _arrange(current: ActiveNodes, chosen: list[NodePlace]) -> ActiveNodes:
     """Put newcomers in the places of the nodes that go, so that the others keep their ranks and snapshots."""
-    old, new = set(current), set(chosen)
+    old = set(current)
+    new = set(chosen)
     newcomers = (place for place in chosen if place not in old)
     places = [place if place in new else next(newcomers, None) for place in current]
     return (*(place for place in places if place is not None), *newcomers)

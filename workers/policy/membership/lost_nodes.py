@@ -15,11 +15,13 @@ from workers.policy.heartbeats import heartbeat_s
 from workers.policy.model.group import Group
 from workers.policy.model.observation import AgentObservation, GroupObservation
 
-# After Ray lost a node: its agent ends the ranks after 10 s without a coordinator, plus 9 s in which Ray has not confirmed the node.
+# After Ray lost a node: its agent ends the ranks after 10 s without a coordinator, plus 9 s in
+# which Ray has not confirmed the node.
 RANKS_END_S = 25.0
 UNHEARD_S = 1.5  # after a heartbeat was due
 FENCE_MARGIN_S = 1.0  # for the other end of a link to notice the break and end its ranks
-SPLIT_S = 10.0  # if two nodes respond but cannot reach each other for this long, one of them is replaced
+# If two nodes respond but cannot reach each other for this long, one of them is replaced.
+SPLIT_S = 10.0
 FILES_LOST = (
     "the job has lost a node's working directory. Files that the script wrote there after the last upload to the object store are gone, "
     "usually those of a few seconds. The script may not write them again, so check its results"
@@ -73,7 +75,8 @@ def find_lost_nodes(group: Group, seen: GroupObservation, now: float) -> dict[in
             found[agent.index] = NodeLoss(evidence, _is_over(group, agent, to_it, now))
     split = [b for b in broken if b.link.silent_s >= SPLIT_S and _is_responsive(b.peer, seen, now)]
     if split and not found:
-        # Choose the node with the most broken links. On a tie, choose the older one: the newer one may have replaced the wrong end.
+        # Choose the node with the most broken links. On a tie, choose the older one: the newer one
+        # may have replaced the wrong end.
         counts = Counter(b.peer.index for b in split)
         worst = min(split, key=lambda b: (-counts[b.peer.index], b.peer.index))
         found[worst.peer.index] = NodeLoss(
@@ -96,7 +99,8 @@ def _is_over(group: Group, agent: AgentObservation, broken: list[LinkFailure], n
         return False
     if status.stopped and status.fenced >= group.generation.number:
         return True
-    launched = status.generation == group.generation.number  # otherwise, a late order could still start its ranks
+    # Otherwise, a late order could still start its ranks.
+    launched = status.generation == group.generation.number
     return launched and any(b.link.silent_s >= status.network_s + FENCE_MARGIN_S for b in broken)
 
 

@@ -20,7 +20,8 @@ def form_parity_groups(racks: Sequence[str], names: Sequence[str] = ()) -> list[
 
     We deal the nodes out rack by rack, so two nodes of a rack meet only if it has more nodes than there are groups. Two nodes of a
     machine meet only if it has more than half of all nodes."""
-    count = 1 if len(racks) == SIZE + 1 else -(-len(racks) // SIZE)  # five nodes would leave a group of two
+    # Five nodes would leave a group of two.
+    count = 1 if len(racks) == SIZE + 1 else -(-len(racks) // SIZE)
     machines = group_by_machine(names or [""] * len(racks))
     if not is_concentrated(names):
         count = max([count, *map(len, machines)])
@@ -33,7 +34,8 @@ def covered_members(spec: GroupSpec, ports: Sequence[PeerAddress]) -> list[tuple
 
     ``ports``: those of the lineup."""
     covered: list[tuple[ParityMember, ...]] = [()] * len(spec.nodes)
-    ranks, each = range(spec.world_size), spec.resources.processes_per_node
+    ranks = range(spec.world_size)
+    each = spec.resources.processes_per_node
     for group in form_parity_groups([place.rack for place in spec.nodes], [place.name for place in spec.nodes]):
         members = [ParityMember(ports[at], tuple(ranks[at * each : (at + 1) * each])) for at in group]
         for turn, at in enumerate(group):

@@ -144,14 +144,17 @@ class CheckpointState:
 
     asked: tuple[int, int] = (-1, 0)  # (generation, step) of the last request
     missed: bool = False  # not all ranks have pinned a checkpoint's step, so another one is due
-    failed: tuple[int, int] = (-1, 0)  # (generation, step) of the last failed save; a thread may still write its files
+    # (generation, step) of the last failed save; a thread may still write its files.
+    failed: tuple[int, int] = (-1, 0)
     failures: int = 0  # failed saves in a row
     retry_at: float = 0.0  # earliest next save
     restores: bool | None = None  # result of the last restore test
     tried: str | None = None  # URL of the last checkpoint with a restore test, whatever its result
-    read_back: str | None = None  # URL of the last checkpoint that was read back, whatever its result
+    # URL of the last checkpoint that was read back, whatever its result.
+    read_back: str | None = None
     last_problem: str | None = None  # why the final state is not in storage
-    last_unusable: tuple[int, ...] = ()  # steps that could not become the final checkpoint, newest first
+    # Steps that could not become the final checkpoint, newest first.
+    last_unusable: tuple[int, ...] = ()
     last_tries: int = 0  # failed writes of the final checkpoint
     full_at: tuple[float, ...] = ()  # the last two times at which storage was full
     base_generation: int = -1  # the newest one that has tried to write a base checkpoint

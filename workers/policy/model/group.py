@@ -55,11 +55,14 @@ class CoordinatorState(StrEnum):
     STAGING = "STAGING"  # agents read and verify a checkpoint
     LAUNCHING = "LAUNCHING"
     TRAINING = "TRAINING"
-    STOPPING = "STOPPING"  # after a failure or for a move: ranks are being stopped, a new generation follows
+    # After a failure or for a move: ranks are being stopped, a new generation follows.
+    STOPPING = "STOPPING"
     REPLACING = "REPLACING"  # waiting for other nodes, and for the ranks on lost ones to end
     FINISHING = "FINISHING"  # all ranks exited with code 0; the final checkpoint is being written
     ENDING = "ENDING"  # on request: SIGTERM was sent, the grace period is running
-    SAVING = "SAVING"  # on request, for a preemption, or after the last failure: ranks are stopped, then the newest snapshot is written
+    # On request, for a preemption, or after the last failure: ranks are stopped, then the newest
+    # snapshot is written.
+    SAVING = "SAVING"
     CLOSING = "CLOSING"  # the outcome is known, remaining processes are being stopped
     ENDED = "ENDED"
 
@@ -79,15 +82,18 @@ class Group:
     stored: CheckpointInventory = field(default_factory=CheckpointInventory)
     log: EventLog = field(default_factory=EventLog)
     result: GroupResult = field(default_factory=GroupResult)
-    incarnations: dict[int, str] = field(default_factory=dict)  # by node: the agent process that launched this generation
+    # By node: the agent process that launched this generation.
+    incarnations: dict[int, str] = field(default_factory=dict)
     recovery: RecoveryProgress | None = None
     first_restore: FirstRestore | None = None
     restore: RestoreOrder | None = None
     away_since: float | None = None  # since when a listed checkpoint cannot be read
     storage_wait: StorageWait | None = None
-    unfetched: tuple[int, ...] = ()  # steps that could not be completed from the nodes' memory in this recovery
+    # Steps that could not be completed from the nodes' memory in this recovery.
+    unfetched: tuple[int, ...] = ()
     checkpointing: CheckpointState = field(default_factory=CheckpointState)
-    ranks: tuple[RankReport, ...] = ()  # newest reports of training ranks, also while agents do not respond
+    # Newest reports of training ranks, also while agents do not respond.
+    ranks: tuple[RankReport, ...] = ()
     serving: tuple[RankReport, ...] = ()  # the same for serving ranks
     end: EndRequest | None = None
     started_at: float | None = None
@@ -121,7 +127,8 @@ class Group:
     def depends_on_holder(self) -> bool:
         """Whether only the copy holder has the job's state: its one node is lost, or the replacement has not fetched the copy yet."""
         membership = self.membership
-        is_replaced = membership.last_trained_size == 1 and len(membership.leaving) == 1  # another leaving node would have the state too
+        # Another leaving node would have the state too.
+        is_replaced = membership.last_trained_size == 1 and len(membership.leaving) == 1
         return membership.needs_copy and len(self.spec.nodes) == 1 and (bool(membership.lost) or is_replaced)
 
     def with_generation(self, **changes: Any) -> Group:

@@ -8,7 +8,8 @@ from workers.contract.messages import (
 )
 from workers.policy.model.group import CoordinatorState, Group
 
-# (phase during the first start, phase during a restart, message). Messages also follow "while KeepStep was".
+# (phase during the first start, phase during a restart, message). Messages also follow "while
+# KeepStep was".
 SHOWN: dict[CoordinatorState, tuple[GroupPhase, GroupPhase, str]] = {
     CoordinatorState.PLACING: (GroupPhase.PLACING, GroupPhase.RECOVERING, "starting an agent on each node"),
     CoordinatorState.WARMING: (GroupPhase.WARMING, GroupPhase.RECOVERING, "importing the framework"),
@@ -64,7 +65,8 @@ def _delay_text(group: Group) -> str:
 
 
 def _training_text(group: Group) -> str:
-    size, full = len(group.spec.nodes), group.spec.resources.nodes
+    size = len(group.spec.nodes)
+    full = group.spec.resources.nodes
     text = f"generation {group.generation.number} is training" + (f" on {size} of {full} nodes" if size < full else "")
     if group.membership.vacate is not None and not group.membership.refusal:
         return f"{text}; it is giving up nodes, because {group.membership.vacate.why}"

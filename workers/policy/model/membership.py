@@ -25,12 +25,14 @@ class CopyState:
     bytes: int = 0  # that a holder needs; 0: the group wants none
     granted: NodePlace | None = None  # as in the last grant
     holder: NodePlace | None = None  # until it is retired
-    indexes: frozenset[int] = frozenset()  # of the newest holder, and of earlier ones that may not be released yet
+    # Of the newest holder, and of earlier ones that may not be released yet.
+    indexes: frozenset[int] = frozenset()
     has_step: bool = False  # when the holder last answered
     is_usable: bool = False  # the job can promise that copy
     must_go: bool = False  # the holder is withdrawn or has failed
     is_urgent: bool = False  # its node is short of memory, or shuts down
-    failed: dict[str, float] = field(default_factory=dict)  # node id -> until when it should hold no copy
+    # Node id -> until when it should hold no copy.
+    failed: dict[str, float] = field(default_factory=dict)
     failures: int = 0  # of holders, without a long calm in between
     failed_at: float = 0.0  # of the last one
 
@@ -57,13 +59,16 @@ class GroupMembership:
     spares: tuple[SpareNode, ...] = ()
     leaving: tuple[NodePlace, ...] = ()  # they offer their snapshots until the lineup has its state
     retired: tuple[NodePlace, ...] = ()  # their agents and reservations are being removed
-    lost: frozenset[int] = frozenset()  # indexes in the lineup; a node that is cut off may come back
+    # Indexes in the lineup; a node that is cut off may come back.
+    lost: frozenset[int] = frozenset()
     draining: frozenset[int] = frozenset()  # indexes
     sick: dict[int, str] = field(default_factory=dict)  # index of a draining node -> its fault
     short_since: float | None = None  # since when the lineup has a lost or draining node
-    shunned: dict[str, float] = field(default_factory=dict)  # node id -> until when the job does not want it
+    # Node id -> until when the job does not want it.
+    shunned: dict[str, float] = field(default_factory=dict)
     elastic: bool = False  # the script allows another number of ranks
-    last_trained_size: int | None = None  # nodes in the last lineup that trained; None: the current one has trained
+    # Nodes in the last lineup that trained; None: the current one has trained.
+    last_trained_size: int | None = None
     failed_sizes: frozenset[int] = frozenset()  # numbers of nodes with which the script failed
     vacate: Vacate | None = None
     refusal: str = ""  # why the group does not follow ``vacate``

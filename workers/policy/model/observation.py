@@ -66,7 +66,8 @@ class GroupObservation:
     catalog_problem: str | None = None
     end: EndRequest | None = None
     past_generation: int = -1  # newest generation of this attempt found in storage
-    after_rollbacks: tuple[int, int] = (0, 0)  # the first (attempt, generation) that no mark in storage abandons
+    # The first (attempt, generation) that no mark in storage abandons.
+    after_rollbacks: tuple[int, int] = (0, 0)
     refused: str | None = None  # why this attempt may not use the job's folder
     run_ended: RunEnded | None = None  # the outcome, if an earlier attempt stored one
     tasks: frozenset[CheckpointTask] = frozenset()  # running checkpoint tasks

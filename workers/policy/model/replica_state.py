@@ -19,18 +19,21 @@ class ReplicaDifference:
     ranks: tuple[int, int]  # one with the most common replica, and one with another
     remedy: ReplicaRemedy
     outlier: int | None = None  # a rank whose node is suspected
-    why_script: str = ""  # why the script is to blame; empty if it is not, or if replicas differ on purpose
+    # Why the script is to blame; empty if it is not, or if replicas differ on purpose.
+    why_script: str = ""
     evidence: str = ""  # empty until the arrays are named
     separate_from: int | None = None  # see ``ReplicaDigest``, for all ranks
     found_at: float = 0.0
-    stage_is_unsaved: bool = False  # it ended before its replicas were separate, and later snapshots carry its mixed state
+    # It ended before its replicas were separate, and later snapshots carry its mixed state.
+    stage_is_unsaved: bool = False
 
 
 @dataclass(frozen=True)
 class ReplicaState:
     difference: ReplicaDifference | None = None  # until a later generation has restored its state
     blames_script: bool = False
-    uncompared_after: int | None = None  # the last restart may have hidden a difference that began after this step
+    # The last restart may have hidden a difference that began after this step.
+    uncompared_after: int | None = None
 
     @property
     def stay_apart(self) -> bool:

@@ -24,7 +24,8 @@ from workers.policy.model.group import Group
 
 OUT_OF_MEMORY_BUDGET = 3
 DISK_FULL_BUDGET = 3
-CRASH_BUDGET = 20  # at least this many crashes or hangs without a new step, if they differ in rank or place
+# At least this many crashes or hangs without a new step, if they differ in rank or place.
+CRASH_BUDGET = 20
 KEPT_FAILURES = 100  # of each budget, beyond those that it may still count
 BACK_OFF_S = 1.0  # delay after the first repeated failure; doubles with each further one
 BACK_OFF_LONGEST_S = 60.0
@@ -81,7 +82,8 @@ TABLE: dict[FailureClass, RestartBudget] = {
     FailureClass.DISK_FULL: RestartBudget(FailureClass.DISK_FULL, lambda s: DISK_FULL_BUDGET, 2, True, _disk_advice),
     FailureClass.INFRASTRUCTURE: RestartBudget(FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=6),
     FailureClass.UNKNOWN: RestartBudget(FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=3),
-    FailureClass.INTERNAL: RestartBudget(FailureClass.INFRASTRUCTURE, lambda s: 0, same=1),  # only a forged report has such a failure
+    # Only a forged report has such a failure.
+    FailureClass.INTERNAL: RestartBudget(FailureClass.INFRASTRUCTURE, lambda s: 0, same=1),
 }
 
 
@@ -98,7 +100,8 @@ def charge_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[G
         return charged, _judge_user_error(group, verdict)
     if verdict.kind in (FailureClass.USER, FailureClass.OUT_OF_MEMORY):
         return charged, _check_budget(charged, verdict)
-    if (crashing := _blame_script(charged, verdict)) is not None:
+    crashing = _blame_script(charged, verdict)
+    if crashing is not None:
         return charged, crashing
     stop = _check_budget(charged, verdict)
     return charged, stop._replace(outcome=Outcome.LOST) if stop else None
@@ -116,7 +119,8 @@ def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[
     lacks_room = verdict.kind in (FailureClass.OUT_OF_MEMORY, FailureClass.DISK_FULL) and not verdict.drill
     if not (is_error or lacks_room) or blamed is None or blamed.serves:
         return failure, 0
-    step = blamed.step or (group.progress.reached_step if blamed.has_stepped_down else None)  # other ranks may be ahead
+    # Other ranks may be ahead.
+    step = blamed.step or (group.progress.reached_step if blamed.has_stepped_down else None)
     return replace(failure, rerun_step=step), choose_pause(group, blamed, now) if is_error else 0
 
 
@@ -129,7 +133,8 @@ def count_spent(failures: Sequence[Failure], payer: FailureClass, limits: Restar
 def trim_failures(failures: Sequence[Failure], limits: RestartLimits) -> tuple[Failure, ...]:
     """Keep the newest failures of each budget, so that a flood of one class does not refill another."""
     counts = Counter[FailureClass]()
-    kept, stalled = [], len(_since_progress(failures, None))
+    kept = []
+    stalled = len(_since_progress(failures, None))
     for age, failure in enumerate(reversed(failures)):
         payer = TABLE[failure.kind].paid_by
         counts[payer] += 1
@@ -158,7 +163,8 @@ def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal |
         return RestartRefusal(reason, f"a third try got no further; `keepstep incidents {group.spec.job_id}` has the first error")
     if here and not _is_other_exception(verdict, here[0]):
         return RestartRefusal(reason, "a second try got no further")
-    if {step - 2, step - 1} <= {f.step for f in errors}:  # no start lives long enough to leave an older state to go back to
+    # No start lives long enough to leave an older state to go back to.
+    if {step - 2, step - 1} <= {f.step for f in errors}:
         return RestartRefusal(reason, "the script fails after each step")
     return None if _would_resume(group) else RestartRefusal(reason, "")
 
@@ -176,9 +182,11 @@ def _would_resume(group: Group) -> bool:
 
 
 def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
-    price, spec = TABLE[verdict.kind], group.spec
+    price = TABLE[verdict.kind]
+    spec = group.spec
     spent = count_spent(group.history.failures, price.paid_by, spec.restart, group.progress.reached_step)
-    budget, same = price.budget(spec.restart), _count_same(group.history.failures)
+    budget = price.budget(spec.restart)
+    same = _count_same(group.history.failures)
     if spent > budget and verdict.kind == FailureClass.USER:
         return RestartRefusal(USER_REASONS.get(verdict.cause, Reason.USER_ERROR), f"the script has failed {spent} times" if budget else "")
     if spent > budget:
@@ -247,7 +255,8 @@ def _count_quick(failures: tuple[Failure, ...], newest: FailureVerdict) -> int:
 
 def _count_same(failures: tuple[Failure, ...]) -> int:
     """Count the newest failures with the same signature and step."""
-    newest, same = failures[-1], 0
+    newest = failures[-1]
+    same = 0
     for f in reversed(failures):
         if f.signature != newest.signature or f.step != newest.step:
             break

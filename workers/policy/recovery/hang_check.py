@@ -19,7 +19,9 @@ from workers.policy.model.group import REPEAT_S, Group
 from workers.policy.model.observation import GroupObservation
 from workers.policy.recovery.serving_ranks import list_needed_serving_ranks
 
-AGAIN_S, SELDOM_S = 10.0, 60.0  # shortest and longest time between two checks of a long pause
+# Shortest and longest time between two checks of a long pause.
+AGAIN_S = 10.0
+SELDOM_S = 60.0
 STACKS_S = 6.0  # after the time limit, wait this long for the stacks of all ranks
 LOST_S = 30.0  # request stacks again after this long without an answer
 MIN_PAUSE_S = 10.0  # shorter pauses cause no event

@@ -20,8 +20,10 @@ from workers.policy.model.observation import GroupObservation
 from workers.policy.shutdown import lose_group
 
 GRANT_S = 4.0  # for the server to grant a replacement
-REFETCH_S = 30.0  # between tries, while the replacement cannot fetch the copy and the holder cannot save it
-MOST_FAILED_WRITES = 6  # then the job gives up the copy; writes to storage that is away do not count
+# Between tries, while the replacement cannot fetch the copy and the holder cannot save it.
+REFETCH_S = 30.0
+# Then the job gives up the copy; writes to storage that is away do not count.
+MOST_FAILED_WRITES = 6
 
 
 def must_save_copy(group: Group, now: float) -> bool:

@@ -44,7 +44,8 @@ from workers.policy.snapshots.restore_plan import find_state_in_memory
 
 PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
 MONITOR_S = 30.0  # for a node's monitor to find the fault that ranks have hit
-CUT_OFF_S = 60.0  # for nodes with irreplaceable state to respond again; Ray usually gives up on them sooner
+# For nodes with irreplaceable state to respond again; Ray usually gives up on them sooner.
+CUT_OFF_S = 60.0
 FEW_STEPS = 2  # no job waits for these
 BY_THE_CODE = (FailureClass.USER, FailureClass.INTERNAL)
 BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
@@ -56,7 +57,8 @@ BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
 def handle_lost_nodes(group: Group, seen: GroupObservation, now: float) -> Transition:
     """Handle lost nodes between two generations: replace them, or end the attempt if it has nothing worth keeping."""
     index = min(group.membership.lost)
-    verdict, evidence = lost_node_verdict(group, seen, index, now), find_lost_nodes(group, seen, now)[index].evidence
+    verdict = lost_node_verdict(group, seen, index, now)
+    evidence = find_lost_nodes(group, seen, now)[index].evidence
     if group.recovery is not None and _follows_from_loss(group, verdict):
         facts = {"cause": verdict.cause.value, "kind": verdict.kind, "evidence": evidence, "hint": "", "action": FollowUp.REPLACE}
         group = amend_incident(group, **facts, at=min(verdict.at, group.recovery.incident.at), blamed_node=verdict.node, blamed_rank=None)
@@ -106,7 +108,8 @@ def replace_nodes(group: Group, seen: GroupObservation, now: float) -> Transitio
             group = amend_incident(group, action=FollowUp.RESTART)
         return group.go(CoordinatorState.STOPPING, now)
     running = [a for a in seen.agents if not (lost[a.index].ranks_ended if a.index in lost else _has_stopped(group, a.status))]
-    waited_s, limit_s = now - group.since, group.spec.timeouts.replace_s
+    waited_s = now - group.since
+    limit_s = group.spec.timeouts.replace_s
     if running and waited_s > max(limit_s, STOP_LIMIT_S):
         return lose_group(
             group, now, Reason.NODE_LOST, f"these nodes did not confirm the end of their ranks: {format_node_names(group, running)}"
@@ -115,7 +118,8 @@ def replace_nodes(group: Group, seen: GroupObservation, now: float) -> Transitio
         return GroupDecision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
     if _needs_lost_nodes(group, seen):
         return _await_lost_nodes(group, seen, now)
-    if changed := next((a.status.problem for a in seen.others if a.status and a.status.input_changed), None):
+    changed = next((a.status.problem for a in seen.others if a.status and a.status.input_changed), None)
+    if changed:
         evidence = f"the replacement node cannot prepare the job: {changed}"
         return handle_unready_nodes(
             group, seen, now, FailureVerdict(FailureClass.USER, FailureCause.CANNOT_PREPARE, None, evidence, "cannot_prepare", now)
@@ -160,17 +164,22 @@ def _has_stopped(group: Group, status: AgentStatus | None) -> bool:
 
 
 def _activate_nodes(group: Group, lineup: ActiveNodes, now: float) -> Group:
-    membership, before = group.membership, group.spec.nodes
+    membership = group.membership
+    before = group.spec.nodes
     staying = set(before) & set(lineup)
-    out, new = [place for place in before if place not in staying], [place for place in lineup if place not in staying]
+    out = [place for place in before if place not in staying]
+    new = [place for place in lineup if place not in staying]
     changes = "; ".join(f"{what}: {_names(places)}" for what, places in (("out", out), ("in", new)) if places)
     if len(lineup) == len(before):
-        action, text = FollowUp.REPLACE, changes
+        action = FollowUp.REPLACE
+        text = changes
     else:
-        action, text = FollowUp.RESIZE, f"from {len(before)} to {len(lineup)} nodes; {changes}"
+        action = FollowUp.RESIZE
+        text = f"from {len(before)} to {len(lineup)} nodes; {changes}"
     if group.recovery is not None:
         incident = group.recovery.incident
-        faults = [fault for fault in _faults(group, out) if fault not in incident.message]  # the monitor may be slower than a rank's crash
+        # The monitor may be slower than a rank's crash.
+        faults = [fault for fault in _faults(group, out) if fault not in incident.message]
         group = amend_incident(group, action=action, action_reason=text, hint="; ".join(filter(None, (incident.hint, *faults))))
     if membership.lost and group.may_hold_state and "://" in group.spec.storage_url.removeprefix("file://"):
         group = group.with_event(now, EventReason.WORK_SKIPPED, FILES_LOST)
@@ -278,14 +287,16 @@ def _find_better_nodes(group: Group, seen: GroupObservation, now: float) -> Acti
         return None
     lineup = choose_active_nodes(group, now)
     is_trial = group.membership.short_since is None and len(lineup or ()) == len(group.spec.nodes)
-    if is_trial and (group.log.doubts or not _can_pause(group.ranks)):  # it would lose work, so it waits for the next failure
+    # It would lose work, so it waits for the next failure.
+    if is_trial and (group.log.doubts or not _can_pause(group.ranks)):
         return None
     return None if lineup == group.spec.nodes else lineup
 
 
 def finish_move(group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float) -> Transition | None:
     """Stop the ranks once they have paused, or exited after SIGTERM. None: they are still training."""
-    move = group.generation.move  # None with paused ranks if the previous coordinator died before it saved its decision
+    # None with paused ranks if the previous coordinator died before it saved its decision.
+    move = group.generation.move
     if move is not None and move.step is None:
         if any(r.ended_at is None for r in ranks) and now < move.at + grace_period(group.spec.timeouts.grace_s, ranks):
             return GroupDecision(group, (TerminateRanks(group.generation.number),), "GraceRunning", now + REPEAT_S)

@@ -44,7 +44,8 @@ def _find_pressing(group: Group, seen: GroupObservation) -> list[NodeShutdown]:
 
 
 def _choose_vacate(group: Group, seen: GroupObservation, grant: Grant, now: float) -> Vacate | None:
-    pressing, known = _find_pressing(group, seen), group.membership.vacate
+    pressing = _find_pressing(group, seen)
+    known = group.membership.vacate
     if _awaits_inherited_state(group, seen):
         return grant.vacate
     if known is not None and known.whole and known.urgent:

@@ -42,10 +42,12 @@ def judge_start_problem(group: Group, seen: GroupObservation, now: float) -> Fai
         return None
     index, status = next(((i, s) for i, s in problems if s.problem_kind == FailureClass.USER), problems[0])
     everywhere = 1 < len(problems) == len(seen.agents) and all(s.problem_kind == FailureClass.UNKNOWN for _, s in problems)
-    everywhere = everywhere and group.first and group.spec.first_generation == 0  # else the same code has started before
+    # Else the same code has started before.
+    everywhere = everywhere and group.first and group.spec.first_generation == 0
     wrong_storage = group.storage_is_untried and all(a.status and a.status.storage_refused for a in seen.agents)
     kind = FailureClass.USER if status.problem_kind == FailureClass.USER or everywhere or wrong_storage else FailureClass.INFRASTRUCTURE
-    # The first cause gives the node no strike, or an outage of a package index would cordon healthy nodes.
+    # The first cause gives the node no strike, or an outage of a package index would cordon healthy
+    # nodes.
     cause, what = (FailureCause.CANNOT_PREPARE, "prepare the job") if status.preparing else (FailureCause.CANNOT_START, "start the command")
     evidence = f"node {group.place(index).label} cannot {what}: {status.problem}"
     return FailureVerdict(kind, cause, None, evidence, f"{cause} {status.problem}", now, status.error.traceback if status.error else "")
@@ -72,7 +74,8 @@ def find_node_failure(group: Group, seen: GroupObservation, now: float) -> Failu
     if group.membership.lost:
         return lost_node_verdict(group, seen, min(group.membership.lost), now)
     restarted = [a for a in seen.agents if a.status and a.status.incarnation != group.incarnations.get(a.index)]
-    if away := list_lost_agents(seen, now) or restarted:
+    away = list_lost_agents(seen, now) or restarted
+    if away:
         return _agent_verdict(group, away[0], now)
     return _network_verdict(group, seen, now) if group.stage in (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING) else None
 
@@ -87,14 +90,16 @@ def lost_node_verdict(group: Group, seen: GroupObservation, index: int, now: flo
     evidence = loss.evidence + _describe_activity(group)
     if loss.shunned:  # either end of the link may be at fault
         return FailureVerdict(FailureClass.INFRASTRUCTURE, FailureCause.NETWORK, None, evidence, "network", now)
-    at = min(agent.heard_at or agent.missing_since or now, now)  # calls to a dead node fail only seconds later
+    # Calls to a dead node fail only seconds later.
+    at = min(agent.heard_at or agent.missing_since or now, now)
     return FailureVerdict(
         FailureClass.INFRASTRUCTURE, FailureCause.NODE_LOST, None, evidence, f"node_lost {index}", at, node=group.place(index).node_id
     )
 
 
 def _agent_verdict(group: Group, agent: AgentObservation, now: float) -> FailureVerdict:
-    node, at = group.place(agent.index).node_id, min(agent.missing_since or now, now)
+    node = group.place(agent.index).node_id
+    at = min(agent.missing_since or now, now)
     evidence = f"the agent on node {group.place(agent.index).label} was lost{_describe_activity(group) or ', and its ranks with it'}"
     if agent.killed_for_memory:
         evidence += ". Ray killed it because the node was low on memory. Start Ray with RAY_memory_monitor_refresh_ms=0 on all nodes"
@@ -123,7 +128,8 @@ def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDe
     """Record an incident, then restart the ranks, or end the attempt if a budget is spent."""
     blamed = group.report_of(verdict.rank)
     if verdict.kind is FailureClass.USER and not verdict.drill and blamed and _may_follow_from_repeat(group, blamed, verdict):
-        group = revoke_skip(group, blamed.step or 0)  # a crash may have left half of a file, on which its code now fails
+        # A crash may have left half of a file, on which its code now fails.
+        group = revoke_skip(group, blamed.step or 0)
         return abandon_repeat(group, now, verdict.evidence)
     group, stop_reason = charge_failure(group, now, verdict)
     incident = new_incident(group, verdict, blamed.node_id if blamed else verdict.node, now)
@@ -161,7 +167,8 @@ def handle_unready_nodes(group: Group, seen: GroupObservation, now: float, verdi
     if verdict.kind not in (FailureClass.USER, FailureClass.INTERNAL):
         unfit = list_unready_agents(seen)
         node = group.place(unfit[0].index).node_id if len(unfit) == 1 or len(unfit) < len(seen.agents) else None
-        if group.recovery is not None and node is not None:  # so that the next attempt avoids this node
+        # So that the next attempt avoids this node.
+        if group.recovery is not None and node is not None:
             group = amend_incident(group, blamed_node=node)
         return lose_with_incident(group, now, verdict, node, _LOST_FOR[verdict.cause], verdict.evidence)
     if group.recovery is not None:

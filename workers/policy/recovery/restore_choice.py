@@ -37,10 +37,12 @@ def decide_locating(group: Group, seen: GroupObservation, now: float) -> Transit
         return _handle_failed_start(group, seen, now, away)
     if not are_all_ranks_stopped(seen):
         return stop_ranks(group, seen, now)
-    asked = list_state_holders(group, seen) if now - group.since < STOP_LIMIT_S else seen.agents  # don't wait forever for a leaving node
+    # don't wait forever for a leaving node.
+    asked = list_state_holders(group, seen) if now - group.since < STOP_LIMIT_S else seen.agents
     if any(a.status is None or not a.status.stopped or a.status.lineup not in (None, group.spec.active_nodes_hash) for a in asked):
         return GroupDecision(group, (ChangeActiveNodes(group.spec.active_indexes),), "Regrouping", now + REPEAT_S)
-    if drops := drop_stale_snapshots(group, seen):
+    drops = drop_stale_snapshots(group, seen)
+    if drops:
         return GroupDecision(group, drops, "DroppingStaleSnapshots", now + REPEAT_S)
     newest = find_state_in_memory(group, seen)
     knows_storage = not has_inherited(group, seen)
@@ -48,7 +50,8 @@ def decide_locating(group: Group, seen: GroupObservation, now: float) -> Transit
         return _launch_from(group, seen, now, newest)
     if seen.refused is not None:
         return close_group(group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, seen.refused)
-    if (past := seen.run_ended) is not None:
+    past = seen.run_ended
+    if past is not None:
         text = f"attempt {past.attempt} had already ended when its cluster was lost: {past.message}"
         return close_group(group.with_result(ended_at=past.at), now, past.outcome, past.reason, text)
     if seen.catalog is None:
@@ -139,13 +142,15 @@ def decide_staging(group: Group, seen: GroupObservation, now: float) -> Transiti
     assert restore is not None
     assert restore.url is not None
     url = restore.url
-    if (disturbed := _handle_disturbance(group, seen, now)) is not None:
+    disturbed = _handle_disturbance(group, seen, now)
+    if disturbed is not None:
         return disturbed
     answers = {a.index: a.status.staged[url] for a in seen.agents if a.status and url in a.status.staged}
     problem = min((p for p in answers.values() if p is not None), key=lambda p: list(RestoreRejection).index(p.why), default=None)
     is_late = now - group.since > group.spec.timeouts.start_s
     if restore.newest_step is not None:
-        if is_late or (problem is not None and len(answers) == len(seen.agents)):  # else a copy in progress would take memory
+        # Else a copy in progress would take memory.
+        if is_late or (problem is not None and len(answers) == len(seen.agents)):
             text = f"no step is repeated to verify this resume, because step {restore.step} cannot be read: {problem or 'timeout'}"
             return group.with_event(now, EventReason.RESTORING, text).go(CoordinatorState.LOCATING, now)
     elif problem is not None:
@@ -179,7 +184,8 @@ def _launch_from(group: Group, seen: GroupObservation, now: float, restore: Rest
         )
     group = replace(
         group.go(CoordinatorState.LAUNCHING, now),
-        spec=group.spec if group.spec.owns_folder else replace(group.spec, owns_folder=True),  # the listing has claimed it
+        # The listing has claimed it.
+        spec=group.spec if group.spec.owns_folder else replace(group.spec, owns_folder=True),
         generation=Generation(newest_generation(group, seen) + 1),
         restore=replace(restore, separates_replicas=group.replicas.stay_apart),
     )

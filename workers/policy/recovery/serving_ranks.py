@@ -60,12 +60,14 @@ def advance_rank_restarts(group: Group, now: float) -> tuple[Group, tuple[Restar
     """Order each restart until the new process runs. Close its incident at the next step."""
     if not group.generation.rank_restarts:
         return group, ()
-    if group.stage not in (CoordinatorState.TRAINING, CoordinatorState.FINISHING):  # the next generation that trains closes the incidents
+    # The next generation that trains closes the incidents.
+    if group.stage not in (CoordinatorState.TRAINING, CoordinatorState.FINISHING):
         return group.with_generation(rank_restarts=()), ()
     orders = []
     for restart in group.generation.rank_restarts:
         new = next((r for r in group.serving if r.rank == restart.order.rank and r.restarts > restart.order.restarts), None)
-        if (at := _continued_at(group, new, now)) is not None:
+        at = _continued_at(group, new, now)
+        if at is not None:
             group = _close(group, restart, at, now)
         elif new is None and now >= restart.not_before:
             orders.append(restart.order)

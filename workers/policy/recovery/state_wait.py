@@ -35,7 +35,8 @@ def await_state(group: Group, seen: GroupObservation, now: float) -> Transition 
     problem = problem or f"not done within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
     if restore.newest_step is not None:
         return abandon_repeat(group, now, problem)
-    if group.depends_on_holder:  # the new node may be at fault, and the holder can still write a checkpoint
+    # The new node may be at fault, and the holder can still write a checkpoint.
+    if group.depends_on_holder:
         text = f"the replacement could not get the copy of step {restore.step}, so its holder writes it to storage: {problem}"
         return group.with_event(now, EventReason.STATE_UNUSABLE, text).go(CoordinatorState.SAVING, now)
     text = f"step {restore.step} cannot be restored from the nodes' memory, so the ranks restart from the next best state: {problem}"
@@ -52,7 +53,8 @@ def is_awaiting_state(group: Group, seen: GroupObservation) -> bool:
 
 
 def _allow_restore(group: Group, now: float) -> GroupDecision:
-    if now - group.since > group.spec.timeouts.start_s + LAUNCH_S:  # waiting ranks are never taken for a hang
+    # Waiting ranks are never taken for a hang.
+    if now - group.since > group.spec.timeouts.start_s + LAUNCH_S:
         return handle_failure(group, now, launch_timeout_verdict(now))
     return GroupDecision(group, (AllowRestore(group.generation.number),), "AllowingRestore", now + REPEAT_S)
 

@@ -20,8 +20,12 @@ from workers.policy.model.observation import AgentObservation, GroupObservation,
 from workers.policy.snapshots.restore_plan import find_state_in_memory
 
 TRAINED_S = 20.0  # shorter jobs need no copy
-SILENT_S, START_S = 10.0, 60.0  # without an answer, before a holder has failed; the latter for its first one
-SHUN_S, LONGEST_SHUN_S = 30.0, 3600.0  # before a node that has failed holds the copy again; it doubles
+# Without an answer, before a holder has failed; the latter for its first one.
+SILENT_S = 10.0
+START_S = 60.0
+# Before a node that has failed holds the copy again; it doubles.
+SHUN_S = 30.0
+LONGEST_SHUN_S = 3600.0
 CALM_S = 2 * LONGEST_SHUN_S  # without a failure, before the doubling starts over
 MIB = 1 << 20
 _ENDS = (CoordinatorState.CLOSING, CoordinatorState.ENDED)
@@ -51,7 +55,8 @@ def update_copy_holder(group: Group, seen: GroupObservation, now: float) -> Grou
 
 def direct_copies(group: Group, seen: GroupObservation, now: float) -> tuple[Group, tuple[SendCopies, ...]]:
     """After a decision, retire a holder whose copy must never be used, and tell the training node where to send."""
-    holder, target = group.membership.copy.holder, None
+    holder = group.membership.copy.holder
+    target = None
     if holder in group.membership.retired:
         group = _forget(group, now)
     elif holder is not None and not group.membership.needs_copy:
@@ -115,7 +120,8 @@ def _appoint(group: Group) -> Group:
 
 
 def _judge_holder(group: Group, seen: GroupObservation, holder: NodePlace, agent: AgentObservation, now: float) -> Group:
-    copy, status = group.membership.copy, agent.status
+    copy = group.membership.copy
+    status = agent.status
     is_urgent = _copy_of(agent).problem is not None or holder.node_id in seen.shutdowns
     is_silent = now - (agent.missing_since or now) > (SILENT_S if status else START_S)
     problem = _find_problem(seen, agent)

@@ -37,7 +37,8 @@ def drop_stale_snapshots(group: Group, seen: GroupObservation) -> tuple[DropSnap
 
 def _oldest_valid(group: Group, seen: GroupObservation) -> GenerationId:
     """Return the first generation that no other has followed and no rollback has ended, as far as the server and storage know."""
-    own = [found for found in seen.catalog or () if f"/{group.spec.job_id}/" in found.url]  # not those that the job started from
+    # Not those that the job started from.
+    own = [found for found in seen.catalog or () if f"/{group.spec.job_id}/" in found.url]
     stored = [(found.attempt, found.generation + 1 if found.abandoned else found.generation) for found in own]
     after_rollbacks = [(rollback.attempt, rollback.generation + 1) for rollback in group.protection.rollbacks]
     return max([group.spec.inherits or (0, 0), seen.after_rollbacks, *stored, *after_rollbacks])

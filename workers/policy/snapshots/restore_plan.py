@@ -29,7 +29,8 @@ from workers.contract.agent_messages import (
 from workers.policy.model.group import Group
 from workers.policy.model.observation import GroupObservation, list_checkpoint_writers, list_state_holders
 
-ParityCoverage = tuple[PeerAddress, tuple[int | None, ...]]  # a node, and the ranks that one of its parity files covers, by stripe
+# A node, and the ranks that one of its parity files covers, by stripe.
+ParityCoverage = tuple[PeerAddress, tuple[int | None, ...]]
 
 
 SOURCES = 4  # nodes to try for one part
@@ -38,7 +39,8 @@ NAMED_RANGES = 8  # of ranks, in a message
 
 def find_state_in_memory(group: Group, seen: GroupObservation, unusable: tuple[int, ...] = ()) -> RestoreOrder | None:
     """Return the newest state that the nodes' memory can restore, apart from the steps ``unusable``."""
-    found, ours = {key: parts for key, parts in _locate_parts(group, seen).items() if key[0] not in unusable}, group.spec.world_size
+    found = {key: parts for key, parts in _locate_parts(group, seen).items() if key[0] not in unusable}
+    ours = group.spec.world_size
     for step, world_size in sorted(found, key=lambda key: (key[0], key[1] == ours), reverse=True):
         parts = found[step, world_size]
         if len(parts.whole) == ours and not (parts.unverified and step in group.unfetched):
@@ -52,7 +54,8 @@ def find_older_states(group: Group, seen: GroupObservation, newest: RestoreOrder
     """Return the older states that fit into the ranks' slots beside ``newest``, by step.
 
     Each rank must have both in its slots, or nothing at all. Otherwise fetching one could overwrite the other."""
-    found, ours = _locate_parts(group, seen), group.spec.world_size
+    found = _locate_parts(group, seen)
+    ours = group.spec.world_size
     occupied = {held.rank for agent in seen.agents if agent.status for held in agent.status.holdings}
     if group.unfetched or found[newest.step, ours].whole != occupied:
         return {}
@@ -69,15 +72,19 @@ def is_in_all_slots(group: Group, seen: GroupObservation, step: int) -> bool:
 
 def plan_fetches(group: Group, seen: GroupObservation) -> dict[int, tuple[FetchPlan, ...]]:
     """Return the snapshots that each node needs, with their sources. Leaves out the nodes that are done."""
-    restore, spec = group.restore, group.spec
+    restore = group.restore
+    spec = group.spec
     if restore is None or not restore.pending:
         return {}
     nodes = [a.index for a in seen.agents if a.status and a.status.fetch and not a.status.fetch.done]
-    world_size, per_node, lineup = restore.world_size or spec.world_size, spec.resources.processes_per_node, spec.active_indexes
+    world_size = restore.world_size or spec.world_size
+    per_node = spec.resources.processes_per_node
+    lineup = spec.active_indexes
     found = _locate_parts(group, seen)
     fetch = _sources(group, seen, found[restore.step, world_size], world_size)
     if restore.world_size is not None:
-        every, shares = [fetch(rank) for rank in range(world_size)], _shares(group, seen, restore.step, world_size)
+        every = [fetch(rank) for rank in range(world_size)]
+        shares = _shares(group, seen, restore.step, world_size)
         return {node: tuple(every[r] if whole else replace(every[r], shared=()) for r, whole in shares[node].items()) for node in nodes}
     first = {node: position * per_node for position, node in enumerate(lineup)}
     plan = {node: tuple(map(fetch, range(first[node], min(first[node] + per_node, world_size)))) for node in nodes}
@@ -89,10 +96,12 @@ def plan_fetches(group: Group, seen: GroupObservation) -> dict[int, tuple[FetchP
 
 def plan_repairs(group: Group, seen: GroupObservation, step: int) -> tuple[ShareRepair, ...]:
     """Return who fetches what before a checkpoint of ``step`` can be written. The nodes in ``seen`` stand in for the others, in turn."""
-    spec, present = group.spec, dict.fromkeys(agent.index for agent in list_checkpoint_writers(group, seen))
+    spec = group.spec
+    present = dict.fromkeys(agent.index for agent in list_checkpoint_writers(group, seen))
     parts = _locate_parts(group, seen)[step, spec.world_size]
     lacking = {node: ranks for node in spec.active_indexes if (ranks := [rank for rank in spec.ranks_on(node) if rank not in parts.whole])}
-    fetch, stand_ins = _sources(group, seen, parts, spec.world_size), cycle(present)
+    fetch = _sources(group, seen, parts, spec.world_size)
+    stand_ins = cycle(present)
     return tuple(
         ShareRepair(node, node if node in present else next(stand_ins), tuple(map(fetch, ranks))) for node, ranks in lacking.items()
     )
@@ -100,10 +109,12 @@ def plan_repairs(group: Group, seen: GroupObservation, step: int) -> tuple[Share
 
 def _sources(group: Group, seen: GroupObservation, parts: _PartLocations, world_size: int) -> Callable[[int], FetchPlan]:
     """Return a function that lists the sources of a rank's snapshot."""
-    per_node, lineup = group.spec.resources.processes_per_node, group.spec.active_indexes
+    per_node = group.spec.resources.processes_per_node
+    lineup = group.spec.active_indexes
     ports = {a.index: a.status.inbox for a in list_state_holders(group, seen) if a.status}
     replicas = {local: _ReplicaHolders(by_node, ports) for local, by_node in parts.shared.items()}
-    rebuilt = plan_rebuilds(parts.parity, parts.places, set(range(world_size)))  # any part may turn out to be damaged
+    # Any part may turn out to be damaged.
+    rebuilt = plan_rebuilds(parts.parity, parts.places, set(range(world_size)))
 
     def fetch(rank: int) -> FetchPlan:
         position, local = divmod(rank, per_node)
@@ -119,7 +130,8 @@ def _shares(group: Group, seen: GroupObservation, step: int, world_size: int) ->
     """Return the old ranks that each node keeps in a resize, and for each whether it keeps the shared part too.
 
     A node keeps what it has. The other ranks are dealt out. It gets the shared parts that it lacks with the old ranks nearest its own."""
-    lineup, per_node = group.spec.active_indexes, group.spec.resources.processes_per_node
+    lineup = group.spec.active_indexes
+    per_node = group.spec.resources.processes_per_node
     held = {a.index: a.status.copies for a in seen.agents if a.status}
     shares = {node: {c.rank: c.whole for c in held.get(node, ()) if (c.step, c.world_size) == (step, world_size)} for node in lineup}
     for position, node in enumerate(lineup):
@@ -127,7 +139,8 @@ def _shares(group: Group, seen: GroupObservation, step: int, world_size: int) ->
         present = {rank % per_node for rank, whole in shares[node].items() if whole}
         shares[node] |= {first + local: True for local in range(min(per_node, world_size)) if local not in present}
     for rank in sorted(set(range(world_size)).difference(*shares.values())):
-        shares[lineup[rank % len(lineup)]][rank] = False  # by its number alone, because some nodes may be done when others get their order
+        # By its number alone, because some nodes may be done when others get their order.
+        shares[lineup[rank % len(lineup)]][rank] = False
     return shares
 
 
@@ -140,7 +153,8 @@ def report_lost_state(group: Group, seen: GroupObservation, now: float, restore:
     step = min(gone, key=lambda step: (len(gone[step]), -step), default=None)
     if step is None or not gone[step]:  # if a fetch has failed, its event says why
         return group
-    ranks = sorted(set(gone[step]).difference(*(parts.whole for parts in found.values()))) or gone[step]  # the others only lag behind
+    # The others only lag behind.
+    ranks = sorted(set(gone[step]).difference(*(parts.whole for parts in found.values()))) or gone[step]
     instead = f"the checkpoint of step {restore.step}" if restore.source is Source.STORAGE else "its start"
     why = "That state was lost or damaged together with its parity or its copy on other nodes, or it was not protected yet"
     if any(have_common_parity(parts.parity, set(ranks)) for parts in found.values()):
@@ -162,9 +176,12 @@ class _PartLocations:
     whole: set[int] = field(default_factory=set)  # ranks with a complete snapshot
     unverified: bool = False  # some of these
     repairable: set[int] = field(default_factory=set)  # ranks that have their own part
-    own: dict[int, list[LocalStateSource]] = field(default_factory=lambda: defaultdict(list))  # by rank: other sources of its own part
-    shared: dict[int, dict[int, int]] = field(default_factory=lambda: defaultdict(dict))  # local rank -> node -> rank of its snapshot
-    places: dict[int, PeerAddress] = field(default_factory=dict)  # by rank: one node with its own part
+    # By rank: other sources of its own part.
+    own: dict[int, list[LocalStateSource]] = field(default_factory=lambda: defaultdict(list))
+    # Local rank -> node -> rank of its snapshot.
+    shared: dict[int, dict[int, int]] = field(default_factory=lambda: defaultdict(dict))
+    # By rank: one node with its own part.
+    places: dict[int, PeerAddress] = field(default_factory=dict)
     parity: list[ParityCoverage] = field(default_factory=list)
 
 
@@ -173,7 +190,8 @@ def _locate_parts(group: Group, seen: GroupObservation) -> dict[tuple[int, int],
     found: dict[tuple[int, int], _PartLocations] = defaultdict(_PartLocations)
     if group.is_rolling_back:
         return found
-    per_node, ours = group.spec.resources.processes_per_node, group.spec.world_size
+    per_node = group.spec.resources.processes_per_node
+    ours = group.spec.world_size
     for agent in seen.agents:
         for held in agent.status.holdings if agent.status else ():
             if any(rollback.abandons(held.step, rollback.attempt, held.generation) for rollback in group.protection.rollbacks):
@@ -202,7 +220,8 @@ def _locate_parts(group: Group, seen: GroupObservation) -> dict[tuple[int, int],
 
 def _find_missing_ranks(group: Group, parts: _PartLocations, world_size: int) -> list[int]:
     """Return the ranks of which a part is missing on all nodes. Ranks with roles share no state."""
-    per_node, roles = group.spec.resources.processes_per_node, group.spec.roles
+    per_node = group.spec.resources.processes_per_node
+    roles = group.spec.roles
     lacking = [rank for rank in range(world_size) if rank not in parts.whole]
     lost = {rank for rank in lacking if rank not in parts.repairable and rank not in parts.own}
     lost.difference_update(plan_rebuilds(parts.parity, parts.places, lost))
@@ -242,7 +261,8 @@ def plan_rebuilds(covers: Iterable[ParityCoverage], places: Mapping[int, PeerAdd
     ``places``: a node with each rank's own part. Each stripe of the rank needs a node with
     parity that covers it, and the own parts of all other ranks that this parity covers. We go by
     what the files say, because the groups that wrote them may be gone."""
-    usable: dict[tuple[int, int], dict[int, ParityCoverage]] = defaultdict(dict)  # (rank, number of stripes) -> stripe -> its parity
+    # (rank, number of stripes) -> stripe -> its parity.
+    usable: dict[tuple[int, int], dict[int, ParityCoverage]] = defaultdict(dict)
     for node, ranks in covers:
         for stripe, rank in enumerate(ranks):
             if rank is not None and rank in wanted and all(other in places for other in ranks if other not in (rank, None)):

@@ -16,7 +16,9 @@ from torch import nn
 
 import keepstep
 
-STEPS, LAYERS, BATCH = 12, 8, 32
+STEPS = 12
+LAYERS = 8
+BATCH = 32
 BYTES_PER_WEIGHT = 12  # with AdamW's two averages
 WARM_UP = 4  # the first snapshots also allocate their memory
 
@@ -34,9 +36,11 @@ def hash_weights(model: nn.Module) -> str:
 
 def inject_fault(fault: str, device: torch.device) -> None:
     if fault == "assert":
-        # The index lies on the GPU, so only the kernel can check it. The error surfaces later, as it does in real scripts.
+        # The index lies on the GPU, so only the kernel can check it. The error surfaces later, as
+        # it does in real scripts.
         torch.zeros(4, device=device)[torch.tensor([4], device=device)]
-    while fault in ("kill", "hang"):  # wait for the drill, while the other ranks wait in the next all-reduce
+    # Wait for the drill, while the other ranks wait in the next all-reduce.
+    while fault in ("kill", "hang"):
         time.sleep(0.1)
 
 

@@ -24,7 +24,9 @@ def create_group(device: torch.device, launched: bool) -> KeyValueStore:
     if launched and "MASTER_ADDR" in os.environ:
         store, rank, world_size = next(dist.rendezvous("env://"))
     else:
-        store, rank, world_size = dist.HashStore(), 0, 1
+        store = dist.HashStore()
+        rank = 0
+        world_size = 1
     if "KEEPSTEP_SHM" in os.environ:
         store.set_timeout(NEVER)
     backend = dist.get_default_backend_for_device(device)

@@ -24,7 +24,8 @@ from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_atomic
 
 ANSWER_S = 0.5
 STILL_S = 1.0  # NCCL's watchdog notices the end of a collective within 0.1 s
-RECORDERS = ("_dump_nccl_trace_json", "_dump_fr_trace_json")  # a build has some; the last serves gloo and others
+# A build has some; the last serves gloo and others.
+RECORDERS = ("_dump_nccl_trace_json", "_dump_fr_trace_json")
 OWN_RECORDERS = ("nccl2", "nccl-lazy")  # backends of newer versions. There, "nccl" means the first
 THREAD = "keepstep-collectives"
 Json = dict[str, Any]
@@ -53,7 +54,8 @@ def answer_questions(shm: Path, rank: int) -> None:
     """Start the thread that answers the agent, unless it runs. It cannot answer while another thread holds the GIL."""
     if any(thread.name == THREAD for thread in threading.enumerate()):
         return
-    question, answer = NodeFiles(shm).collective_question(rank), NodeFiles(shm).collective_answer(rank)
+    question = NodeFiles(shm).collective_question(rank)
+    answer = NodeFiles(shm).collective_answer(rank)
     with contextlib.suppress(OSError):  # training goes on without it
         question.unlink(missing_ok=True)
         os.mkfifo(question)
@@ -62,13 +64,15 @@ def answer_questions(shm: Path, rank: int) -> None:
 
 def _answer_all(question: Path, answer: Path) -> None:
     """Read entries only while no collective begins or ends. That queries the device, which would break the capture of a CUDA graph."""
-    before, since = None, 0.0
+    before = None
+    since = 0.0
     with contextlib.suppress(Exception):  # a failure here must not stop training
         while True:
             asked = question.read_text()  # blocks until the agent writes
             counters = [dump["pg_status"] for dump in _dump_recorders(entries=False)]
             if counters != before:
-                before, since = counters, time.monotonic()
+                before = counters
+                since = time.monotonic()
             still_s = time.monotonic() - since
             found = _read_entries(any(_is_behind(one) for groups in counters for one in groups.values())) if still_s >= STILL_S else {}
             write_atomically(answer, json.dumps({"asked": asked, "still_s": still_s, **found}).encode())
@@ -85,7 +89,8 @@ def _dump_recorders(entries: bool) -> list[Json]:
 
 def _read_entries(unfinished: bool) -> Json:
     torch = sys.modules["torch"]
-    if unfinished and torch.cuda.is_initialized():  # a thread begins on GPU 0, and its query would take memory there
+    # A thread begins on GPU 0, and its query would take memory there.
+    if unfinished and torch.cuda.is_initialized():
         torch.cuda.set_device(max(range(torch.cuda.device_count()), key=torch.cuda.memory_reserved))
     # Autograd's threads work for the main thread. Python knows them only as dummies.
     others = [one for one in threading.enumerate() if one is not threading.main_thread() and type(one).__name__ != "_DummyThread"]
@@ -107,7 +112,8 @@ def summarize_dumps(dumps: Collection[Json], background: Collection[str] = ()) -
             group = f"{entry['profiling_name'].partition(':')[0]} group {entry['process_group'][0]}"
             entered[group] = entry["collective_seq_id"]
             if entry["retired"] or entry["state"] == "completed" or not _is_behind(dump["pg_status"][str(entry["pg_id"])]):
-                unfinished.pop(group, None)  # also earlier entries: the parts of a coalesced collective never retire
+                # Also earlier entries: the parts of a coalesced collective never retire.
+                unfinished.pop(group, None)
             elif entry.get("thread_id") not in background:
                 unfinished.setdefault(group, {})[entered[group]] = entry | {"group": group}
     oldest = min((one for group in unfinished.values() for one in group.values()), key=lambda one: one["time_created_ns"], default=None)

@@ -21,7 +21,8 @@ def wait_until_idle() -> None:
     deadline = time.monotonic() + LIMIT_S
     before: list[str] = []
     while (states := _states()) and time.monotonic() < deadline:
-        if states == before and "R" not in states:  # twice, because a thread also sleeps while it waits for the GIL
+        # Twice, because a thread also sleeps while it waits for the GIL.
+        if states == before and "R" not in states:
             return
         before = states
         time.sleep(POLL_S)

@@ -28,12 +28,15 @@ from keepstep.patches.pytorch import FLIGHT_RECORDER, GROUP_GUARD, MISSING_GPUS,
 
 def watch_collectives(world_size: int) -> None:
     """Tell the agent where this rank waits. Does nothing outside of a job, or if the job's ranks are not the ``world_size`` members."""
-    if not (shm := os.environ.get("KEEPSTEP_SHM")) or os.environ.get("KEEPSTEP_WORLD_SIZE") != str(world_size):
+    shm = os.environ.get("KEEPSTEP_SHM")
+    if not shm or os.environ.get("KEEPSTEP_WORLD_SIZE") != str(world_size):
         return
     FLIGHT_RECORDER.check(torch=torch)
-    if not hasattr(torch._C._distributed_c10d, "_dump_fr_trace_json"):  # newer versions record by default, and warn about this variable
+    # Newer versions record by default, and warn about this variable.
+    if not hasattr(torch._C._distributed_c10d, "_dump_fr_trace_json"):
         os.environ.setdefault("TORCH_NCCL_TRACE_BUFFER_SIZE", "2000")
-    # Only this shows that a GPU has reached a collective. With a single queue, its events keep collectives from overlapping with kernels.
+    # Only this shows that a GPU has reached a collective. With a single queue, its events keep
+    # collectives from overlapping with kernels.
     if not any(os.environ.get(vendor.queues) == "1" for vendor in VENDORS):
         os.environ.setdefault("TORCH_NCCL_ENABLE_TIMING", "1")  # each new group reads it
     answer_questions(Path(shm), int(os.environ["KEEPSTEP_RANK"]))
@@ -58,7 +61,8 @@ def _watch_accelerator(backend: str, group_size: int) -> None:
 
 def _hide_old_keys(store: Any, rank: int) -> Any:
     """Return the store for a default group. The programs of a shell script share one, and would connect to each other's old addresses."""
-    with contextlib.suppress(RuntimeError):  # a backend that needs no store may get one that cannot count
+    # A backend that needs no store may get one that cannot count.
+    with contextlib.suppress(RuntimeError):
         if store is not None and (joins := store.add(f"keepstep/joins/{rank}", 1)) > 1:
             return dist.PrefixStore(f"join-{joins}", store)
     return store

@@ -19,7 +19,8 @@ import torch.distributed as dist
 from keepstep.patches.pytorch import TIMEOUTS
 
 NEVER = timedelta(days=7)  # in milliseconds, it still fits into 32 bits
-TRAINERS = ("transformers", "deepspeed")  # they pass their own copy of PyTorch's default; Lightning passes the original
+# They pass their own copy of PyTorch's default; Lightning passes the original.
+TRAINERS = ("transformers", "deepspeed")
 _chosen: weakref.WeakSet[Any] = weakref.WeakSet()  # groups whose timeout the user has set
 
 
@@ -41,13 +42,16 @@ def lift_timeouts(device: torch.device) -> None:
     c10d: Any = dist.distributed_c10d
     TIMEOUTS.check(distributed_c10d=c10d)
     TIMEOUTS.replace(c10d, default_pg_timeout=NEVER, default_pg_nccl_timeout=NEVER)
-    # NCCL's monitor aborts a rank whose watchdog is blocked for 8 minutes. A CUDA call that waits for a collective can block it.
+    # NCCL's monitor aborts a rank whose watchdog is blocked for 8 minutes. A CUDA call that waits
+    # for a collective can block it.
     if "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC" not in os.environ:
         os.environ.setdefault("TORCH_NCCL_ENABLE_MONITORING", "0")
     for group, (_, store) in c10d._world.pg_map.items():
         for kind in () if group in _chosen else {"cpu", device.type}:
-            with contextlib.suppress(AttributeError, RuntimeError):  # it may have no backend there, or one without a timeout
+            # It may have no backend there, or one without a timeout.
+            with contextlib.suppress(AttributeError, RuntimeError):
                 backend = group._get_backend(torch.device(kind))
-                if backend.options._timeout in _defaults():  # the hook does not see groups that were split off another
+                # The hook does not see groups that were split off another.
+                if backend.options._timeout in _defaults():
                     backend._set_default_timeout(NEVER)
                     store.set_timeout(NEVER)  # the first collective waits there for rank 0

@@ -24,12 +24,15 @@ class PreparedPosition(LoaderPosition):
             raise StateError(
                 "restore: KeepStep cannot follow a loader of this version of accelerate. Use 1.6 or newer, and the newest KeepStep"
             )
-        self._loader, self._start, self._data = loader, _patch(type(loader)), DataPosition(run, checks_order=False)
+        self._loader = loader
+        self._start = _patch(type(loader))
+        self._data = DataPosition(run, checks_order=False)
         self.feed = BatchTracker(lambda _: None)  # ``BatchTrackerGroup`` gives it a voice
         self.feed.order_warning = check_order(loader.base_dataloader)
         self._states: dict[int, dict[str, Any]] = {}  # after each batch that a prefetcher may hold
         self._loaded: dict[str, Any] | None = None  # until the next pass has begun
-        self._is_last = False  # the newest batch ends its epoch, and the loader has not counted that yet
+        # The newest batch ends its epoch, and the loader has not counted that yet.
+        self._is_last = False
         self._is_native = False  # this pass continues from a state of accelerate's own
         self._early = any(each is loader for each in loader.gradient_state.dataloader_references)
         vars(loader).update(keepstep_position=self, state_dict=self.state_dict, load_state_dict=self.load_state_dict)
@@ -38,9 +41,11 @@ class PreparedPosition(LoaderPosition):
         return self._start(self._loader)
 
     def batches(self) -> Iterator[Any]:
-        feed, data = self.feed, self._data
+        feed = self.feed
+        data = self._data
         self._states[feed.handed_out] = self._state()
-        data.taken, self._early = data.taken if self._loaded else 0, False
+        data.taken = data.taken if self._loaded else 0
+        self._early = False
         batches = iter(self) if self._is_native else data.batches(self, [self._loader], self._loader.iteration)
         with isolate_worker_seeds():
             first = iter(list(islice(batches, 1)))
@@ -52,7 +57,9 @@ class PreparedPosition(LoaderPosition):
                 self._states[feed.handed_out + 1] = self._state()
             feed.hand_out()
             yield batch
-        data.taken, self._is_last, self._is_native = 0, False, False
+        data.taken = 0
+        self._is_last = False
+        self._is_native = False
         feed.end()
 
     def is_between_epochs(self) -> bool:
@@ -76,7 +83,8 @@ class PreparedPosition(LoaderPosition):
         return dict(self._lagging() or self._state())
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._is_native, self._is_last = "taken" not in state, False
+        self._is_native = "taken" not in state
+        self._is_last = False
         if self._is_native:
             self._loader.base_dataloader.load_state_dict(state)
         else:

@@ -90,7 +90,8 @@ class _SeededDataset:
     """Loads samples in a worker process, with new seeds for each sample, or for each batch if the dataset has ``__getitems__``."""
 
     def __init__(self, dataset: Any, seed: int) -> None:
-        self.dataset, self.seed = dataset, seed
+        self.dataset = dataset
+        self.seed = seed
 
     def __getitems__(self, places: list[tuple[int, int]]) -> list[Any]:
         if hasattr(self.dataset, "__getitems__"):

@@ -33,7 +33,8 @@ from keepstep.state.model_files import SOURCES
 from keepstep.state.parts import get_part_state, get_random_state, is_generator, restore_part, set_random_state
 from keepstep.state.pickle_guard import restrict_pickle
 
-RELOADED = 3  # batches: one to start the loader, one that fetches ahead, and the last one that was used
+# Batches: one to start the loader, one that fetches ahead, and the last one that was used.
+RELOADED = 3
 SAMPLED = 32  # values of each tensor that stand for a batch
 # Attributes that may lead to random generators.
 HOLDERS = ("base_dataloader", "batch_sampler", "sampler", "_sampler", "dataset", "collate_fn", "data_collator")
@@ -65,7 +66,8 @@ class DataPosition:
         self._run = run
         self._generators: dict[str, Any] = {}
         self._restored: dict[str, Any] = {}  # state of the generators, until we know the loaders
-        self._marks: list[Any] = []  # random state before the epoch, and before each of its last two batches
+        # Random state before the epoch, and before each of its last two batches.
+        self._marks: list[Any] = []
         self._sample: list[torch.Tensor] = []  # of the last batch
         self._expected: int | None = None
         self._seeker = LoaderSeeker()
@@ -104,7 +106,8 @@ class DataPosition:
                 self._run._session.warn(EventReason.STATE_NOT_SAVED, text, text)
 
     def _follow_dataset(self, dataset: Any) -> None:
-        if dataset is not None and self._dataset is None and self._began_with is not None:  # after a restart
+        # After a restart.
+        if dataset is not None and self._dataset is None and self._began_with is not None:
             with restrict_pickle(self._is_imported):
                 dataset.load_state_dict(deepcopy(self._began_with))
         else:
@@ -130,7 +133,8 @@ class DataPosition:
         loader = outer.base_dataloader if _is_known_wrapper(outer) else outer
         known = len(loaders) == 1 and _is_known_loader(loader)
         self.skipped = max(0, self.taken - RELOADED) if known else 0
-        if known and isinstance_by_name(loader, LOADER) and loader._initial_iter_for_state_dict:  # that iterator began without us
+        # That iterator began without us.
+        if known and isinstance_by_name(loader, LOADER) and loader._initial_iter_for_state_dict:
             loader.load_state_dict({})
         if not known or isinstance_by_name(outer, DISPATCHER) or not _has_indices(loader):
             if any(getattr(each, "persistent_workers", False) for each in loaders):
@@ -144,7 +148,8 @@ class DataPosition:
 
     def _seeking(self, outer: Any, loader: Any) -> AbstractContextManager[Any]:
         kept = 0
-        if isinstance_by_name(outer, DISPATCHER):  # rank 0 reads for all ranks, and fills up the epoch's last batch from the first one
+        # Rank 0 reads for all ranks, and fills up the epoch's last batch from the first one.
+        if isinstance_by_name(outer, DISPATCHER):
             if outer.state.process_index:
                 return nullcontext()
             kept = self._joined = 1 if outer.split_batches or getattr(outer, "submesh_tp", None) else outer.state.num_processes
@@ -240,7 +245,9 @@ class _ResumingSampler:
     """A batch sampler that starts at the position."""
 
     def __init__(self, sampler: Any, position: DataPosition, for_workers: bool) -> None:
-        self._sampler, self._position, self._for_workers = sampler, position, for_workers
+        self._sampler = sampler
+        self._position = position
+        self._for_workers = for_workers
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sampler, name)

@@ -25,7 +25,9 @@ from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import CAPTURE_ERRORS, flatten_tree
 
-SeekAnchor = tuple[int, list[Any]]  # the number of batches before it, and the state of each worker's dataset; None if it has no samples
+# The number of batches before it, and the state of each worker's dataset; None if it has no
+# samples.
+SeekAnchor = tuple[int, list[Any]]
 IteratorFactory = Callable[[Any], Iterator[Any]]  # a loader's ``__iter__``
 
 
@@ -70,9 +72,11 @@ class LoaderSeeker:
         if anchor and kept and not loader.num_workers and starts_over(anchor[1][0]):
             anchor = None  # a function that remembers samples must not see the first ones twice
         if seeks and anchor and len(anchor[1]) == max(1, loader.num_workers):
-            if self._is_imported:  # a snapshot would make it our own, maybe before a worker has refused it
+            # A snapshot would make it our own, maybe before a worker has refused it.
+            if self._is_imported:
                 self._anchors = []
-            with torch.random.fork_rng(devices=[]):  # both iterators draw the same seed for their workers
+            # Both iterators draw the same seed for their workers.
+            with torch.random.fork_rng(devices=[]):
                 head = list(islice(start(loader), kept)) if kept else []
             return chain(head, _skip_batches(self._started(loader, start, anchor), 0, kept + skipped - anchor[0]))
         self._anchors = []
@@ -91,11 +95,13 @@ class LoaderSeeker:
             return self._anchored(start(loader), anchor[0], list(anchor[1]))
 
     def _anchored(self, reported: Iterator[Any], first: int, states: list[Any]) -> Iterator[Any]:
-        previous, is_known = -1, True
+        previous = -1
+        is_known = True
         for count, (batch, report) in enumerate(reported, first):
             if is_known and report.worker <= previous:
                 self._anchors.append((count, list(states)))
-            previous, states[report.worker] = report.worker, report.state
+            previous = report.worker
+            states[report.worker] = report.state
             is_known &= report.state is not None
             yield batch
 
@@ -118,7 +124,9 @@ class _ReportingCollate:
     """A ``collate_fn`` that adds a report to each batch."""
 
     def __init__(self, dataset: Any, collate: Callable[[Any], Any], batch_size: int | None, is_imported: bool) -> None:
-        self._dataset, self._collate, self._batch_size = dataset, collate, batch_size
+        self._dataset = dataset
+        self._collate = collate
+        self._batch_size = batch_size
         self._worker = 0
         self._is_imported = is_imported
         self._generators: dict[str, Any] | None = None  # of a worker process, at its start
@@ -132,7 +140,8 @@ class _ReportingCollate:
                 self._dataset.load_state_dict(states[worker])
 
     def __call__(self, samples: Any) -> tuple[Any, _WorkerStateReport]:
-        has_ended = self._batch_size is not None and len(samples) < self._batch_size  # the dataset may have reset its position
+        # The dataset may have reset its position.
+        has_ended = self._batch_size is not None and len(samples) < self._batch_size
         batch = self._collate(samples)
         drew = self._generators is not None and has_drawn(self._generators, global_generator_states())
         return batch, _WorkerStateReport(self._worker, None if has_ended or drew else copy_dataset_state(self._dataset))
@@ -141,7 +150,8 @@ class _ReportingCollate:
 def copy_dataset_state(dataset: Any) -> Any:
     """Return a copy of the dataset's state, or None if no snapshot could hold it."""
     try:
-        flatten_tree(state := dataset.state_dict())
+        state = dataset.state_dict()
+        flatten_tree(state)
     except CAPTURE_ERRORS:  # the script may never call that method
         return None
     return deepcopy(state)

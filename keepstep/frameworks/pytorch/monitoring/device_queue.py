@@ -40,7 +40,8 @@ class TorchQueue:
         if not isinstance(value, torch.Tensor) or value.device.type != self._device.type or value.numel() != 1:
             return None
         if isinstance(value, DTensor):
-            value = value.detach().to_local()  # what ``item`` reads; a collective would hang if only some ranks pass the metric
+            # What ``item`` reads; a collective would hang if only some ranks pass the metric.
+            value = value.detach().to_local()
         if isinstance(value, AsyncCollectiveTensor):
             value = value.wait()  # only the stream waits
         # A subclass may compute with the copy before it has arrived.

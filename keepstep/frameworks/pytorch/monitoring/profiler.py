@@ -28,7 +28,8 @@ class _OurProfiler(torch.profiler.profile):  # type: ignore[misc]
 @contextmanager
 def record_trace(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
     """Write a trace of the context to ``folder``. ``stop`` ends the context. Raises RuntimeError if that is unsafe."""
-    if threading.current_thread() is not threading.main_thread():  # another thread may end before the trace does
+    # Another thread may end before the trace does.
+    if threading.current_thread() is not threading.main_thread():
         raise RuntimeError("the script trains outside its main thread, where a trace can crash it. Call run.step in the main thread")
     owner, ended = threading.get_ident(), threading.Event()
 
@@ -39,7 +40,8 @@ def record_trace(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
             raise RuntimeError("`keepstep profile` is tracing this rank, and PyTorch allows only one profiler. Start yours after the trace")
 
     try:
-        with _precede_profilers(make_way):  # first, so that no thread starts a profiler between the check and ours
+        # First, so that no thread starts a profiler between the check and ours.
+        with _precede_profilers(make_way):
             if torch.autograd.profiler._is_profiler_enabled or _script_profilers:
                 raise RuntimeError("the script has its own profiler, and PyTorch allows only one. Use its trace, or remove it")
             with _OurProfiler() as profiler:
@@ -74,5 +76,6 @@ def watch_profilers() -> None:
             _script_profilers[id(profiler)] = profiler
 
     PROFILER.wrap(torch.profiler.profile, __init__=create)
-    if legacy := getattr(sys.modules.get("torch.autograd.profiler_legacy"), "profile", None):
+    legacy = getattr(sys.modules.get("torch.autograd.profiler_legacy"), "profile", None)
+    if legacy:
         PROFILER.wrap(legacy, __init__=create)

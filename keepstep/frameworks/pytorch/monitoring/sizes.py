@@ -29,7 +29,8 @@ def gradient_bytes(parts: dict[str, Any]) -> int | None:
     """Return None if this rank may know only a part of the model, as in a pipeline."""
     models = [part for part in parts.values() if isinstance(part, torch.nn.Module)]
     updated = {id(param): param for part in parts.values() if isinstance(part, torch.optim.Optimizer) for param in list_parameters(part)}
-    # A teacher or an average may require gradients too. DeepSpeed's optimizers know only copies of the parameters.
+    # A teacher or an average may require gradients too. DeepSpeed's optimizers know only copies of
+    # the parameters.
     trained = [model for model in models if not updated.keys().isdisjoint(map(id, model.parameters()))] or models
     meshes = {param.device_mesh.size() for model in trained for param in model.parameters() if isinstance(param, DTensor)}
     if not is_data_parallel(parts) and dist.get_world_size() not in meshes:
@@ -50,11 +51,13 @@ def _sizes(model: Any) -> Iterator[tuple[int, int]]:
 
 def global_batch_size(batch_sampler: Any, parts: dict[str, Any]) -> int | None:
     """Return the samples of all ranks in one batch of a DataLoader, or None."""
-    if not isinstance(size := getattr(batch_sampler, "batch_size", None), int):
+    size = getattr(batch_sampler, "batch_size", None)
+    if not isinstance(size, int):
         return None
     if isinstance_by_name(batch_sampler, "accelerate.data_loader.BatchSamplerShard"):
         return size if batch_sampler.split_batches else size * int(batch_sampler.num_processes)
-    if isinstance(replicas := getattr(getattr(batch_sampler, "sampler", None), "num_replicas", None), int):
+    replicas = getattr(getattr(batch_sampler, "sampler", None), "num_replicas", None)
+    if isinstance(replicas, int):
         return size * replicas
     ranks: int = dist.get_world_size()
     may_load_for_all = ranks > 1 and "accelerate" in sys.modules

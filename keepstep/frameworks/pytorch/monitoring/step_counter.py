@@ -36,7 +36,9 @@ SAMPLE_SIZE = 64  # values of each parameter
 
 
 TAKEOVER = 3  # another update becomes the lead if it runs this often without the lead
-PAUSE_S, PAUSE_FACTOR = 1.0, 3.0  # a step that exceeds both, the second as a multiple of the usual time, included other work
+# A step that exceeds both, the second as a multiple of the usual time, included other work.
+PAUSE_S = 1.0
+PAUSE_FACTOR = 3.0
 _hooks: list[Any] = []
 
 
@@ -50,7 +52,8 @@ def count_steps(before_update: Callable[[Optimizer], None] | None = None) -> Non
     except PatchMismatch as error:
         STEP_COUNTING.report_failure(error)
         return
-    uncompiled = cache(torch.compiler.disable)  # not before it is needed, because importing the compiler takes seconds
+    # Not before it is needed, because importing the compiler takes seconds.
+    uncompiled = cache(torch.compiler.disable)
 
     def before(optimizer: Optimizer, args: Any, options: Any) -> None:
         if not torch.compiler.is_compiling():  # counting must not break the script's graph
@@ -82,7 +85,8 @@ def stop_counting() -> None:
 @contextlib.contextmanager
 def pause_counting() -> Iterator[None]:
     """Ignore updates that the script will undo, such as those of a search for the learning rate."""
-    was_off, _counter._is_off = _counter._is_off, True
+    was_off = _counter._is_off
+    _counter._is_off = True
     try:
         yield
     finally:
@@ -94,15 +98,18 @@ class _StepCounter:
         self.before_update: Callable[[Optimizer], None] | None = None
         self._is_off = self._has_entered = False
         self._page: _StepPublisher | None = None
-        self._lead: tuple[weakref.ref[Optimizer], int] | None = None  # with the id of its first parameter
-        self._uncounted: Counter[tuple[weakref.ref[Optimizer], int]] = Counter()  # updates since the last step
+        # With the id of its first parameter.
+        self._lead: tuple[weakref.ref[Optimizer], int] | None = None
+        # Updates since the last step.
+        self._uncounted: Counter[tuple[weakref.ref[Optimizer], int]] = Counter()
         self._checked_state = 0  # id of the lead's state; ``load_state_dict`` replaces that
         self._first_state = 0  # the same at the first step
         self._initial: InitialWeights | None = None
 
     def enter(self, optimizer: Optimizer) -> None:
         """Raises ProtectionTooLow."""
-        is_outermost, self._has_entered = not self._has_entered, True
+        is_outermost = not self._has_entered
+        self._has_entered = True
         if (self._page and not self.before_update) or self._is_off or "KEEPSTEP_SHM" not in os.environ:
             return
         changes_weights = True
@@ -117,21 +124,25 @@ class _StepCounter:
             require_protection(NEVER_RESTORES)
 
     def leave(self, optimizer: Optimizer) -> None:
-        is_innermost, self._has_entered = self._has_entered, False  # a wrapper's ``step`` calls another one
+        # A wrapper's ``step`` calls another one.
+        is_innermost = self._has_entered
+        self._has_entered = False
         if self._is_off or not is_innermost:
             return
         try:
             self._updated(optimizer)
         except Exception as error:  # an unusual optimizer must not end the script
             self._is_off = True
-            if self._page:  # else an incident would take the last counted step for the script's last one
+            # Else an incident would take the last counted step for the script's last one.
+            if self._page:
                 self._page.status_page.forget_restored()
                 _forget_first_update()
             print(f"keepstep: The job will show no more steps, because counting them failed: {error!r}", file=sys.stderr, flush=True)
 
     def _updated(self, optimizer: Optimizer) -> None:
         first = next((parameter for group in optimizer.param_groups for parameter in group["params"]), None)
-        update, page = (weakref.ref(optimizer), id(first)), self._page
+        update = (weakref.ref(optimizer), id(first))
+        page = self._page
         self._uncounted[update] += 1
         if page is None or self._lead is None:
             if _has_no_rate(optimizer):
@@ -157,7 +168,8 @@ class _StepCounter:
 
     def _begin(self, optimizer: Optimizer, updates: int) -> None:
         """Publish the first step. ``updates``: those of the optimizer in this process."""
-        may_replay = any(group.get("capturable") for group in optimizer.param_groups)  # a CUDA graph runs no hook
+        # A CUDA graph runs no hook.
+        may_replay = any(group.get("capturable") for group in optimizer.param_groups)
         if may_replay or (status_page := _claim_page()) is None:
             self._is_off = True
             return
@@ -192,13 +204,15 @@ def _first_update_file() -> Path | None:
 
 def _forget_first_update() -> None:
     """Withdraw the fingerprints, because the training may no longer follow from these weights."""
-    if file := _first_update_file():
+    file = _first_update_file()
+    if file:
         file.unlink(missing_ok=True)
 
 
 def _read_optimizer_step(optimizer: Optimizer) -> int | None:
     """Return the optimizer's own count of its steps, if it has one. This may wait for the GPU."""
-    if hasattr(optimizer, "found_inf"):  # a fused optimizer under a GradScaler skips steps, and only the GPU knows which
+    # A fused optimizer under a GradScaler skips steps, and only the GPU knows which.
+    if hasattr(optimizer, "found_inf"):
         return None
     for group in optimizer.param_groups:
         for holder in (group, *(optimizer.state.get(parameter, {}) for parameter in group["params"])):
@@ -209,18 +223,22 @@ def _read_optimizer_step(optimizer: Optimizer) -> int | None:
 
 def _claim_page() -> StatusPage | None:
     """Return the rank's page for counted steps. None outside of a job, in a study, or while another process of the rank counts."""
-    if not (shm := os.environ.get("KEEPSTEP_SHM")) or "KEEPSTEP_TRIAL" in os.environ:
+    shm = os.environ.get("KEEPSTEP_SHM")
+    if not shm or "KEEPSTEP_TRIAL" in os.environ:
         return None
     import fcntl  # Windows lacks it
 
-    files, rank = NodeFiles(Path(shm)), int(os.environ["KEEPSTEP_RANK"])
+    files = NodeFiles(Path(shm))
+    rank = int(os.environ["KEEPSTEP_RANK"])
     try:
-        fcntl.flock(os.open(files.status_page(rank), os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)  # until this process ends
+        # Until this process ends.
+        fcntl.flock(os.open(files.status_page(rank), os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return None
     generation = int(os.environ["KEEPSTEP_GENERATION"])
     with contextlib.suppress(FileNotFoundError):
-        if (status_page := StatusPage.open(files.counted_steps(rank))).read().generation == generation:
+        status_page = StatusPage.open(files.counted_steps(rank))
+        if status_page.read().generation == generation:
             return status_page
     return StatusPage.create(files.counted_steps(rank), generation, os.getpid())
 
@@ -229,7 +247,8 @@ class _StepPublisher:
     """Publishes steps with their times. The excess of an unusually long one counts as work between steps, such as an evaluation."""
 
     def __init__(self, status_page: StatusPage) -> None:
-        self.status_page, self.pid = status_page, os.getpid()
+        self.status_page = status_page
+        self.pid = os.getpid()
         earlier = status_page.read().times
         self._steps, self._seconds, self._between_s = (earlier.steps, earlier.seconds, earlier.between_steps) if earlier else (0, 0.0, 0.0)
         self._recent: deque[float] = deque(maxlen=15)

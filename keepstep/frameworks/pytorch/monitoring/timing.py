@@ -24,8 +24,9 @@ from keepstep.frameworks.pytorch.state.unsharded import fsdp_groups, is_sharded_
 from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
 from keepstep.patches.pytorch import DATA_TIMING, DDP_TIMING, FSDP_TIMING
 
-# Methods of fully_shard's groups. On CPUs, the call that starts a collective blocks. On accelerators, it runs on another stream, and we
-# time the calls that make the current stream wait for that.
+# Methods of fully_shard's groups. On CPUs, the call that starts a collective blocks. On
+# accelerators, it runs on another stream, and we time the calls that make the current stream wait
+# for that.
 FSDP_ON_HOST = ("unshard", "wait_for_unshard", "post_backward")
 FSDP_ON_DEVICE = ("wait_for_unshard", "post_backward", "finalize_backward")
 MAX_PENDING = 4096  # waits that the GPU has not reached yet
@@ -45,7 +46,8 @@ class HostTimer:
         self._begun = perf_counter()
 
     def stop(self) -> None:
-        begun, self._begun = self._begun, None
+        begun = self._begun
+        self._begun = None
         if begun is not None:
             STOPWATCH.add(COMMUNICATION, perf_counter() - begun)
 
@@ -62,7 +64,8 @@ class DeviceTimer:
         self._begun = self._record()
 
     def stop(self) -> None:
-        begun, self._begun = self._begun, None
+        begun = self._begun
+        self._begun = None
         if begun is None or (ended := self._record()) is None:
             return
         self._pending.append((begun, ended))
@@ -91,7 +94,8 @@ class TimingHooks:
         """Measure all data loaders, and the DDP and FSDP modules among ``parts``. This replaces earlier hooks."""
         self.close()
         DATA_TIMING.attempt(self._watch_loaders)
-        if modules := [ddp for ddp in find_ddp_modules(parts).values() if ddp.process_group.size() > 1]:
+        modules = [ddp for ddp in find_ddp_modules(parts).values() if ddp.process_group.size() > 1]
+        if modules:
             DDP_TIMING.attempt(self._watch_ddp, modules)
         FSDP_TIMING.attempt(self._watch_fsdp, parts)
 
@@ -99,16 +103,19 @@ class TimingHooks:
         self._hooks.close()
 
     def _watch_loaders(self) -> None:
-        module, timed = torch.utils.data.dataloader, partial(STOPWATCH.timed, DATA_WAIT)
+        module = torch.utils.data.dataloader
+        timed = partial(STOPWATCH.timed, DATA_WAIT)
         DATA_TIMING.check(dataloader=module)
         self._hooks.push(DATA_TIMING.decorate(module._BaseDataLoaderIter, __next__=timed))
         stateful = getattr(sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", None)
         for kind in filter(None, (module.DataLoader, stateful)):
-            self._hooks.push(DATA_TIMING.decorate(kind, __iter__=timed))  # it starts the workers, by default in each epoch
+            # It starts the workers, by default in each epoch.
+            self._hooks.push(DATA_TIMING.decorate(kind, __iter__=timed))
 
     def _watch_ddp(self, modules: list[DistributedDataParallel]) -> None:
         DDP_TIMING.check(torch=torch)
-        # A model with buffers, such as batch norm, also waits for other ranks before its forward pass.
+        # A model with buffers, such as batch norm, also waits for other ranks before its forward
+        # pass.
         self._hooks.push(DDP_TIMING.decorate(DistributedDataParallel, _sync_buffers=self._timed))
         for ddp in modules:
             trainable = [param for param in ddp.parameters() if param.requires_grad and param.is_leaf]
@@ -120,7 +127,8 @@ class TimingHooks:
         if not is_sharded_over_all(parts) or torch.distributed.get_world_size() == 1:
             return
         modules = (module for part in parts.values() if isinstance(part, torch.nn.Module) for module in part.modules())
-        if group := next(fsdp_groups(modules), None):
+        group = next(fsdp_groups(modules), None)
+        if group:
             FSDP_TIMING.check(FSDPParamGroup=group)
             methods = FSDP_ON_HOST if self._is_on_host else FSDP_ON_DEVICE
             self._hooks.push(FSDP_TIMING.decorate(type(group), **dict.fromkeys(methods, self._timed)))

@@ -43,7 +43,8 @@ class AccumulationTracker:
         self._updates: Counter[int] = Counter()  # since the last run.step
         self.most_updates = 0  # of one optimizer in the last step
         self._scalers: list[Any] = []
-        self._scaled: list[dict[int, Any]] = []  # each scaler's optimizer states after the last run.step
+        # Each scaler's optimizer states after the last run.step.
+        self._scaled: list[dict[int, Any]] = []
         self._hiding: list[str] = []  # engines, and optimizers and loaders from accelerate
         self._sharded: WeakSet[Any] = WeakSet()  # modules of either FSDP
         self._has_flat_gradients = False
@@ -68,7 +69,8 @@ class AccumulationTracker:
     def release_optimizers(self) -> None:
         """Hold none until the next ``begin``."""
         self._is_recording = False
-        self._stepped, self._stepping = {}, {}
+        self._stepped = {}
+        self._stepping = {}
 
     @property
     def stepped(self) -> list[Optimizer]:
@@ -89,7 +91,8 @@ class AccumulationTracker:
 
     def step_finished(self) -> None:
         self._step_started = False
-        self._stepped, self._stepping = self._stepping, {}
+        self._stepped = self._stepping
+        self._stepping = {}
         self.most_updates = max(self._updates.values(), default=0)
         self._updates.clear()
         self._skipped = set()
@@ -130,7 +133,8 @@ class AccumulationTracker:
             or id(optimizer.optimizer if isinstance_by_name(optimizer, ACCELERATED) else optimizer) in self._skipped
         ):
             return
-        used = {id(p) for stepped in self._stepped.values() for p in list_parameters(stepped)}  # an optimizer may wrap another one
+        # An optimizer may wrap another one.
+        used = {id(p) for stepped in self._stepped.values() for p in list_parameters(stepped)}
         yield from ((i, p) for i, p in enumerate(list_parameters(optimizer)) if id(p) not in used)
 
 
@@ -150,7 +154,8 @@ def restore_window(parts: dict[str, Any], saved: dict[str, Any]) -> None:
             if fitted is None or fitted.shape != places[place].shape:
                 raise StateError(f"the saved gradients do not fit into {name}: parameter {place} is missing or has another shape")
             param = places[place]
-            if not write_in_place(param.grad, fitted):  # a CUDA graph or DDP's bucket may refer to the one that exists
+            # A CUDA graph or DDP's bucket may refer to the one that exists.
+            if not write_in_place(param.grad, fitted):
                 param.grad = match_strides(param, fitted).to(param.device)
 
 

@@ -44,7 +44,8 @@ class BucketOrder:
 
     def replay(self, order: torch.Tensor) -> None:
         """Run a backward pass of zeros on all ranks, so that DDP builds the same buckets as before the restart."""
-        ddp, params = self.ddp, _trainable_parameters(self.ddp)
+        ddp = self.ddp
+        params = _trainable_parameters(self.ddp)
         self.set_order(order)
         with torch.enable_grad():
             total = torch.zeros((), device=params[0].device)

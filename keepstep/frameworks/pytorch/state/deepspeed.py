@@ -25,10 +25,13 @@ from keepstep.state.tree import StateError
 
 WRAPPER = "deepspeed.runtime.base_optimizer.DeepSpeedOptimizer"
 COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
-SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")  # a fixed scale has only some
+# A fixed scale has only some.
+SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
 # By wrapper: where it lists the parameters in the order of its master weights.
 ORDERS = {"DeepSpeedZeroOptimizer": "round_robin_bit16_groups", "BF16_Optimizer": "bf16_groups"}
-CHECK_FIRST, CHECK_EVERY = 3, 100  # updates after which we look for weights that were changed by hand
+# Updates after which we look for weights that were changed by hand.
+CHECK_FIRST = 3
+CHECK_EVERY = 100
 CHANGED_COPY = (
     "Your script changed {} outside GatheredParameters. ZeRO 3 keeps that change only in a temporary copy, so a restart loses it. "
     "Change it inside `with deepspeed.zero.GatheredParameters(param, modifier_rank=0)`"
@@ -56,7 +59,8 @@ def is_replicated(engine: Any) -> bool:
 
 def find_engine_state(part: Any) -> DeepSpeedState | None:
     """Return None unless the part is an engine that trains. Raises StateError."""
-    if not is_engine(engine := unwrap_compiled(part)):
+    engine = unwrap_compiled(part)
+    if not is_engine(engine):
         return None
     ENGINE_STATE.check(DeepSpeedEngine=engine)
     return None if engine.basic_optimizer is None else DeepSpeedState(engine)
@@ -67,7 +71,8 @@ def is_saved_by(engines: Mapping[str, DeepSpeedState], part: Any) -> bool:
     inner = part.optimizer if isinstance_by_name(part, ACCELERATED) else part
     if any(inner is each for engine in engines.values() for each in engine.optimizers):
         return True
-    params = part.parameters() if isinstance(part, torch.nn.Module) and not engines else ()  # else it may be an earlier stage's model
+    # Else it may be an earlier stage's model.
+    params = part.parameters() if isinstance(part, torch.nn.Module) and not engines else ()
     if isinstance_by_name(inner, WRAPPER) or any(
         "get_full_hp_param" in vars(param) or vars(param).get("_z3_optimizer") for param in params
     ):
@@ -81,8 +86,10 @@ class ForwardPassWatch:
     def __init__(self, engine: Any) -> None:
         self.warning: str | None = None
         self.micro_step: int | None = None  # of the newest pass
-        self._update, self._updates_seen = None, 0
-        is_lossy = getattr(engine, "torch_autocast_enabled", bool)() or engine.zero_quantized_weights()  # gathering rounds the weights
+        self._update = None
+        self._updates_seen = 0
+        # Gathering rounds the weights.
+        is_lossy = getattr(engine, "torch_autocast_enabled", bool)() or engine.zero_quantized_weights()
         self._compares = engine.zero_optimization_partition_weights() and not is_lossy
         engine.keepstep_passes = self
         engine.register_forward_pre_hook(torch.compiler.disable(self._before))
@@ -102,12 +109,15 @@ class DeepSpeedState:
     """``optimizers`` has all objects that a script may know as the engine's optimizer. Raises StateError."""
 
     def __init__(self, engine: Any) -> None:
-        self._engine, self.module = engine, engine.module
-        self._wrapper: Any = None if engine.optimizer is engine.basic_optimizer else engine.optimizer  # None: fp32 without ZeRO
+        self._engine = engine
+        self.module = engine.module
+        # None: fp32 without ZeRO.
+        self._wrapper: Any = None if engine.optimizer is engine.basic_optimizer else engine.optimizer
         if self._wrapper is not None:
             _check(self._wrapper)
         bases = getattr(self._wrapper, "optimizer", engine.optimizer), getattr(self._wrapper, "backup_optimizer", None)
-        self._bases = [base for base in bases if base is not None]  # the second one serves a partial offload
+        # The second one serves a partial offload.
+        self._bases = [base for base in bases if base is not None]
         self.optimizers = [engine.optimizer, engine.basic_optimizer, *self._bases]
         self._layout = self._describe()
         if isinstance_by_name(self._bases[0], "deepspeed.ops.adam.DeepSpeedCPUAdam"):
@@ -210,4 +220,5 @@ def _move_to_parameter(param: torch.Tensor, value: Any) -> Any:
 def _forget_powers(optimizer: Any, *_: Any) -> None:
     """Make DeepSpeedCPUAdam compute beta ** step, as it does after a restart. Otherwise its C++ code keeps a product, which rounds."""
     dummies = torch.zeros(4, 1, dtype=torch.float32, device="cpu")
-    optimizer.ds_opt_adam.adam_update(optimizer.opt_id, 1, 0.0, 0.0, 0.0, 1.0, 0.0, False, *dummies)  # other betas reset the product
+    # Other betas reset the product.
+    optimizer.ds_opt_adam.adam_update(optimizer.opt_id, 1, 0.0, 0.0, 0.0, 1.0, 0.0, False, *dummies)

@@ -71,7 +71,8 @@ class FlatModule:
             params = {key: _zero_shard(param) if hasattr(param, "ds_tensor") else param for key, param in module._parameters.items()}
             buffers = {key: buffer for key, buffer in module._buffers.items() if key not in module._non_persistent_buffers_set}
             own = params | shards.get(id(module), {}) | buffers
-            found |= {prefix + key: own[key] for key in sorted(own) if own[key] is not None}  # each forward pass may reorder them
+            # Each forward pass may reorder them.
+            found |= {prefix + key: own[key] for key in sorted(own) if own[key] is not None}
             if type(module).get_extra_state is not torch.nn.Module.get_extra_state:
                 found[prefix + EXTRA] = module.get_extra_state()
         return found
@@ -87,8 +88,10 @@ class FlatModule:
     def load(self, state: dict[str, Any]) -> None:
         """Raises StateError naming the tensor."""
         self.drop_gathered()
-        live, modules = self.contents(), dict(_iter_named_modules(self._module))
-        if different := live.keys() ^ state.keys():
+        live = self.contents()
+        modules = dict(_iter_named_modules(self._module))
+        different = live.keys() ^ state.keys()
+        if different:
             raise StateError(f"only one of them has {min(different)}")
         with ReadBatch() as reads:
             for key, target in live.items():
@@ -115,9 +118,11 @@ def iter_user_modules(name: str, root: torch.nn.Module) -> Iterator[tuple[str, t
     for key, module in root.named_modules(prefix=name):
         if not isinstance(module, FullyShardedDataParallel):
             fields = vars(module)
-            # FSDP may turn a parameter into a plain attribute, which is a view of memory that it frees after each pass.
+            # FSDP may turn a parameter into a plain attribute, which is a view of memory that it
+            # frees after each pass.
             views = {field for field, value in fields.items() if isinstance(value, torch.Tensor) and _is_flat_view(value)}
-            is_of_zero = "ds_id" in fields or isinstance_by_name(module._parameters, ZERO_PARAMETERS)  # older versions set no ds_id
+            # Older versions set no ds_id.
+            is_of_zero = "ds_id" in fields or isinstance_by_name(module._parameters, ZERO_PARAMETERS)
             of_zero = OF_ZERO.union(field for field in fields if field.startswith("ds_")) if is_of_zero else frozenset()
             yield key, module, of_zero | views
 
@@ -146,8 +151,10 @@ def _fsdp_shards(wrapper: Any) -> Iterator[tuple[Any, str, FlatShard]]:
     """Yield each parameter of one wrapper as (its module, its name there, its shard)."""
     flat = wrapper._handle.flat_param
     local = getattr(flat, "_local_shard", flat).detach()  # the first forward pass sets it
-    replicas = group.size() if (group := vars(wrapper).get("_inter_node_pg")) else 1
-    spans_job, found = wrapper.world_size * replicas == dist.get_world_size(), {}
+    group = vars(wrapper).get("_inter_node_pg")
+    replicas = group.size() if group else 1
+    spans_job = wrapper.world_size * replicas == dist.get_world_size()
+    found = {}
     for info, shape, is_contiguous, place in zip(flat._param_infos, flat._shapes, flat._contiguities, flat._shard_param_infos, strict=True):
         start = (place.intra_param_start_idx or 0) if spans_job and is_contiguous else None
         shard = FlatShard(shape, start, local.narrow(0, place.offset_in_shard or 0, place.numel_in_shard or 0))
@@ -158,7 +165,8 @@ def _fsdp_shards(wrapper: Any) -> Iterator[tuple[Any, str, FlatShard]]:
 
 
 def _zero_shard(param: Any) -> FlatShard:
-    padded, group = param.ds_tensor, param.ds_process_group
+    padded = param.ds_tensor
+    group = param.ds_process_group
     start = min(dist.get_rank(group) * padded.numel(), param.ds_numel)
     spans_job = dist.get_world_size(group) == dist.get_world_size()
     return FlatShard(param.ds_shape, start if spans_job else None, padded[: param.ds_numel - start])
@@ -185,5 +193,6 @@ def _matching_piece(key: str, saved: Any, live: Any) -> Any:
 
 
 def _load_whole(key: str, value: torch.Tensor, target: torch.Tensor) -> None:
-    if not write_in_place(target, value.to(target.dtype)):  # mixed precision casts buffers in the first forward pass
+    # Mixed precision casts buffers in the first forward pass.
+    if not write_in_place(target, value.to(target.dtype)):
         raise StateError(f"{key} had the shape {list(value.shape)}, but now has {list(target.shape)}")

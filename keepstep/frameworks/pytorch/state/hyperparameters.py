@@ -37,7 +37,8 @@ NEEDS_STATE = "not applied, because the saved optimizer has no state for it"
 RATE_TOLERANCE = 1e-5  # relative; a rate may be a tensor of float32
 ParamGroups = list[dict[str, Any]]
 _NO_SETTINGS = frozenset({"params", "param_names", "foreach", "fused", "capturable", "differentiable"})
-_SCHEDULED = frozenset({"lr", "initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"})  # what schedulers read from a group
+# What schedulers read from a group.
+_SCHEDULED = frozenset({"lr", "initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"})
 # Entries of a scheduler's state that count its progress, or that follow from the settings.
 _DERIVED = frozenset(
     {"last_epoch", "_step_count", "_last_lr", "base_lrs", "T_cur", "T_i", "best", "mode_worse", "num_bad_epochs", "cooldown_counter"}
@@ -79,7 +80,8 @@ class TorchHyperparameters(PartHyperparameters):
         for name, schedule in self._schedules.items():
             if name in old:
                 found = schedule.merge(old[name], self.is_other_job, self.is_rebuilt)
-                if found or (self.is_other_job and schedule.schedulers):  # otherwise, a repeated step shows an overwritten rate
+                # Otherwise, a repeated step shows an overwritten rate.
+                if found or (self.is_other_job and schedule.schedulers):
                     schedule.remember_rates()
                 changes += found
         return parts, changes
@@ -92,7 +94,9 @@ class OptimizerSchedule:
     """An optimizer and its schedulers, with their settings as the script made them."""
 
     def __init__(self, name: str, optimizer: Optimizer, schedulers: dict[str, Any]) -> None:
-        self.name, self.optimizer, self.schedulers = name, optimizer, schedulers
+        self.name = name
+        self.optimizer = optimizer
+        self.schedulers = schedulers
         self._groups, self._states = self._read_groups(), self._read_states()
         self._merged: tuple[ParamGroups, dict[str, Any]] | None = None  # see ``remember_rates``
         self.record = {
@@ -111,8 +115,10 @@ class OptimizerSchedule:
         new_functions = list(_function_changes(self.schedulers)) if is_other_job else []
         if trees_equal(old, self.record) and not new_functions:
             return []
-        saved, states = self._read_groups(), self._read_states()
-        # The groups of a used optimizer may come from the script's own checkpoint, which is a newer one at each restart.
+        saved = self._read_groups()
+        states = self._read_states()
+        # The groups of a used optimizer may come from the script's own checkpoint, which is a newer
+        # one at each restart.
         used = any(record["scheduled"] or (record["stepped"] and not is_other_job) for record in (old, self.record))
         by_group = not (used or is_rebuilt) and len(old["groups"]) == len(self._groups) == len(saved)
         before, after = (old["groups"], self.record["groups"]) if by_group else self._by_defaults(old["defaults"], to_plain_value(saved))
@@ -140,7 +146,8 @@ class OptimizerSchedule:
         if self._merged is None:
             return []
         groups, states = self._merged
-        groups_now, states_now = self._read_groups(), self._read_states()
+        groups_now = self._read_groups()
+        states_now = self._read_states()
         stepped = [name for name in states if not trees_equal(to_plain_value(states[name]), to_plain_value(states_now[name]))]
         if not all(_counts_steps(self.schedulers[name]) for name in stepped):
             return []
@@ -159,7 +166,9 @@ class OptimizerSchedule:
 
     def _by_defaults(self, old: dict[str, Any], saved: ParamGroups) -> tuple[ParamGroups, ParamGroups]:
         """Return the groups before and after the change, judging by the arguments of the optimizer's constructor alone."""
-        new, before, after = self.record["defaults"], [], []
+        new = self.record["defaults"]
+        before = []
+        after = []
         for group in saved:
             base = group.get("initial_lr", old.get("lr"))
             others = [key for key in old if key in new and key != "lr" and group.get(key) == old[key]]
@@ -246,7 +255,8 @@ class OptimizerSchedule:
         group = saved | {key: new for key, (old, new) in moves.items() if not self._needs_state(key, old)}
         if "lr" in moves:
             group["lr"] = rescale_rate(*moves["lr"], to_plain_value(saved["lr"]))
-            if "initial_lr" in saved and not self.schedulers and "initial_lr" not in moves:  # it gets its scheduler after run.restore
+            # It gets its scheduler after run.restore.
+            if "initial_lr" in saved and not self.schedulers and "initial_lr" not in moves:
                 group["initial_lr"] = rescale_rate(*moves["lr"], to_plain_value(saved["initial_lr"]))
         return group
 

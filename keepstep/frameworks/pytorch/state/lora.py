@@ -29,7 +29,8 @@ def describe_lora_adapters(parts: dict[str, Any]) -> dict[str, str]:
 
 
 def _describe_adapter(model: Any, adapter: str) -> dict[str, Any] | None:
-    if getattr(config := model.peft_config.get(adapter), "peft_type", None) != "LORA":
+    config = model.peft_config.get(adapter)
+    if getattr(config, "peft_type", None) != "LORA":
         return None
     resized = {id(param) for layer in _resized_embeddings(model.get_base_model()) for param in layer.parameters()}
     named = model.named_parameters(remove_duplicate=False)

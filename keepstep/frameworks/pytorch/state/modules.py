@@ -46,17 +46,20 @@ def weight_names(module: torch.nn.Module) -> frozenset[str]:
 
 
 def load_module(module: torch.nn.Module, state: dict[str, Any], places: DevicePlacement, device: torch.device) -> None:
-    live, direct = _loadable_state(module), DIRECT_RESTORE.attempt(_find_direct_spans, module) or ()
+    live = _loadable_state(module)
+    direct = DIRECT_RESTORE.attempt(_find_direct_spans, module) or ()
     with ReadBatch() as reads:
         known = (
             key for key in state if isinstance(live.get(key), torch.Tensor) and not is_lazy(live[key]) and memory_span(live[key]) in direct
         )
         done = {key: live[key] for key in known if read_into(reads, key, state[key], live[key])}
-    order, state = list(state), {key: value for key, value in state.items() if key not in done}
+    order = list(state)
+    state = {key: value for key, value in state.items() if key not in done}
     weights = {key: value for key, value in state.items() if isinstance(live.get(key), torch.Tensor) and _is_node(value)}
     others = restore_placement({key: value for key, value in state.items() if key not in weights}, places, device)
     fitted = unpack_sequences(load_tree(fit_module(state | others, live))) | done
-    module.load_state_dict({key: fitted[key] for key in order})  # torch skips the copy of a tensor to itself
+    # torch skips the copy of a tensor to itself.
+    module.load_state_dict({key: fitted[key] for key in order})
     for key in filter(lambda key: is_subclass_node(state[key]), weights):
         write_in_place(live[key], fitted[key])  # the subclass's own copy_ may round
     _move_metrics(module)

@@ -26,7 +26,8 @@ class OptimizerTensorFinder:
     """It holds no tensor, because a script may replace any of them to free its memory."""
 
     def __init__(self) -> None:
-        self._seen: tuple[list[int], list[int]] = ([], [])  # addresses, and the users of their storages
+        # Addresses, and the users of their storages.
+        self._seen: tuple[list[int], list[int]] = ([], [])
         self._aliased: frozenset[int] = frozenset()
 
     def find(
@@ -44,9 +45,11 @@ class OptimizerTensorFinder:
         tensors = [owner._local_tensor if type(owner) is DTensor else owner for owner in owners]
         if not PLAIN.issuperset(map(type, tensors)) or {one.layout for one in tensors} != {torch.strided}:
             pairs = [(owner, one) for owner in owners for one in _plain_inside(owner) if one.layout is torch.strided]
-            owners, tensors = [owner for owner, _ in pairs], [one for _, one in pairs]
+            owners = [owner for owner, _ in pairs]
+            tensors = [one for _, one in pairs]
         addresses = [tensor.data_ptr() for tensor in tensors]
-        if not hasattr(torch._C, "_storage_Use_Count"):  # old builds for CPUs. Then any tensor may have an alias
+        # Old builds for CPUs. Then any tensor may have an alias.
+        if not hasattr(torch._C, "_storage_Use_Count"):
             return OptimizerTensors(owners, tensors, addresses, frozenset(addresses)) if tensors else None
         seen = addresses, [torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) for tensor in tensors]
         if seen != self._seen:
@@ -64,7 +67,8 @@ def _plain_inside(value: Any) -> list[Any]:
 def _find_aliased(tensors: list[Any], parts: dict[str, Any]) -> frozenset[int]:
     """Return the addresses of the tensors that have an alias. Memory that torch cannot resize may belong to NumPy, a file or a process."""
     known = [*tensors, *_padded_shards(parts)]
-    known += [tensor._base for tensor in known if type(tensor._base) in PLAIN]  # a view shares its version counter with its base
+    # A view shares its version counter with its base.
+    known += [tensor._base for tensor in known if type(tensor._base) in PLAIN]
     ours = Counter({tensor._cdata: tensor.untyped_storage()._cdata for tensor in known}.values())
 
     def has_alias(storage: Any) -> bool:

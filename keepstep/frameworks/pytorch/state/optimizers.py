@@ -24,9 +24,11 @@ def load_optimizer(optimizer: Any, state: dict[str, Any], replaced: Collection[s
     """Convert shards to the current layout. ``replaced``: see ``OriginalArrays``. Raises StateError, ValueError."""
     if is_zero_optimizer(optimizer):
         optimizer, state = optimizer.optim, localize_zero_state(optimizer, state)
-    uploads = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict  # another one may keep its state on the CPU
+    # Another one may keep its state on the CPU.
+    uploads = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict
     places = [place for group in state["param_groups"] for place in group["params"]]
-    entries, params = dict(state["state"]), list_parameters(optimizer)
+    entries = dict(state["state"])
+    params = list_parameters(optimizer)
     with ReadBatch() as reads:
         for i, (place, param) in enumerate(zip(places, params, strict=False)):
             if place in entries:
@@ -42,7 +44,8 @@ def load_optimizer(optimizer: Any, state: dict[str, Any], replaced: Collection[s
         for key, value in entries.get(place, {}).items():
             now = optimizer.state[param].get(key)
             if isinstance(value, torch.Tensor) and isinstance(now, torch.Tensor) and now.dtype != value.dtype:
-                optimizer.state[param][key] = value.to(now.device)  # torch has cast it to the parameter's type, which may lose bits
+                # torch has cast it to the parameter's type, which may lose bits.
+                optimizer.state[param][key] = value.to(now.device)
 
 
 def _restore_value(reads: ReadBatch, path: str, saved: Any, param: torch.Tensor, live: Any, upload: bool) -> Any:

@@ -16,7 +16,8 @@ from keepstep.state.saved_arrays import ReadBatch, SavedArray, load_tree
 from keepstep.state.shards import is_subclass_node
 from keepstep.state.tree import MAPPINGS, MAX_DEPTH, SCALARS
 
-DevicePlacement = dict[int, list[str]]  # paths, by the index of their device minus that of the rank's
+# Paths, by the index of their device minus that of the rank's.
+DevicePlacement = dict[int, list[str]]
 
 
 def record_placement(tree: Any, device: torch.device) -> tuple[Any, DevicePlacement]:
@@ -27,7 +28,8 @@ def record_placement(tree: Any, device: torch.device) -> tuple[Any, DevicePlacem
         if tensor.device.type == device.type:
             places.setdefault(tensor.device.index - device.index, []).append(format_path(path))
     if not PLAIN.issuperset(type(tensor) for _, tensor in tensors):
-        tree = _map_tree(tree, lambda _, leaf: leaf if isinstance(leaf, DTensor) else tensor_to_node(leaf))  # a restore would lack its mesh
+        # A restore would lack its mesh.
+        tree = _map_tree(tree, lambda _, leaf: leaf if isinstance(leaf, DTensor) else tensor_to_node(leaf))
     return tree, places
 
 
@@ -52,7 +54,8 @@ def restore_placement(tree: Any, places: DevicePlacement, device: torch.device, 
                 return live
             if value.spec.kind == "torch" and not (may_fill and isinstance(live, torch.Tensor)):
                 return reads.new(value, target)
-            if not isinstance(value := load_tree(value), torch.Tensor):
+            value = load_tree(value)
+            if not isinstance(value, torch.Tensor):
                 return value
         if may_fill and isinstance(live, torch.Tensor) and write_in_place(live, value):
             return live
@@ -68,7 +71,8 @@ def _map_tree(tree: Any, convert: Callable[[TreePath, Any], Any], path: TreePath
         return convert(path, tree)
     if kind in MAPPINGS.values():
         return kind({key: _map_tree(item, convert, (*path, key)) for key, item in tree.items()})
-    if kind in (list, tuple) and SCALARS.issuperset(map(type, tree)):  # such as a sampler's order, which may be long
+    # Such as a sampler's order, which may be long.
+    if kind in (list, tuple) and SCALARS.issuperset(map(type, tree)):
         return kind(tree)
     if kind in (list, tuple):
         return kind(_map_tree(item, convert, (*path, i)) for i, item in enumerate(tree))

@@ -18,7 +18,8 @@ from keepstep.verification.sketch import LeafSelector, ReadingKind, SelectedLeav
 
 def choose_from_module(module: torch.nn.Module) -> LeafSelector:
     """Choose a few trained weights, and a few frozen weights or buffers."""
-    trained, others = {}, []
+    trained = {}
+    others = []
     for prefix, owner in unwrap_module(module).named_modules():
         for key, tensor in (*owner._parameters.items(), *owner._buffers.items()):
             if tensor is None or is_lazy(tensor) or not local_size(tensor) or key in owner._non_persistent_buffers_set:

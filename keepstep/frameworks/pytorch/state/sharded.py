@@ -23,8 +23,10 @@ from keepstep.state.saved_arrays import ReadBatch, SavedArray, load_tree
 from keepstep.state.shards import SCATTERED, SHARDED, ShardBox, is_sharded_node, is_subclass_node, make_sharded_node, read_box, whole_box
 from keepstep.state.tree import PackedArrays, StateError
 
-BLOCKS = "quantized blocks"  # as a placement: a tensor inside a subclass that is not a box of the whole, such as its scales
-_LAYOUT = attrgetter("_spec.mesh", "_spec.placements", "shape")  # of a DTensor, without the calls of its properties
+# As a placement: a tensor inside a subclass that is not a box of the whole, such as its scales.
+BLOCKS = "quantized blocks"
+# Of a DTensor, without the calls of its properties.
+_LAYOUT = attrgetter("_spec.mesh", "_spec.placements", "shape")
 
 
 def refuse_unsharded(name: str, part: Any) -> None:
@@ -109,11 +111,13 @@ def read_into(reads: ReadBatch, path: str, value: Any, live: Any) -> bool:
     node = make_sharded_node(value.shape, [], (0,) * value.ndim, value) if isinstance(value, SavedArray) else value
     if not is_sharded_node(node) or not isinstance(live, torch.Tensor) or is_lazy(live) or list(live.shape) != node[SHARDED]:
         return False
-    local, wanted = live, whole_box(live.shape)
+    local = live
+    wanted = whole_box(live.shape)
     if isinstance(live, DTensor):
         if not _is_box(live.placements):
             return False
-        local, wanted = live._local_tensor, _box(tuple(live.shape), live.device_mesh, tuple(live.placements))
+        local = live._local_tensor
+        wanted = _box(tuple(live.shape), live.device_mesh, tuple(live.placements))
     offset, piece = node["pieces"][0]
     if offset is None or not (isinstance(piece, SavedArray) and piece.can_fill(local)) or local.shape != wanted.shape:
         return False
@@ -219,9 +223,11 @@ def _is_box(placements: Sequence[Any]) -> bool:
 @lru_cache(maxsize=65536)
 def _box(shape: tuple[int, ...], mesh: Any, placements: tuple[Any, ...]) -> ShardBox:
     """Return this rank's part. ``Shard`` splits like ``torch.chunk``, and an empty part begins at the end of its dimension."""
-    if (coordinate := mesh.get_coordinate()) is None:  # the rank is not in the mesh
+    coordinate = mesh.get_coordinate()
+    if coordinate is None:  # the rank is not in the mesh
         return ShardBox((), (0,))
-    local, offset = list(shape), [0] * len(shape)
+    local = list(shape)
+    offset = [0] * len(shape)
     for placement, index, ranks in zip(placements, coordinate, mesh.shape, strict=True):
         if isinstance(placement, Shard):
             dim = placement.dim
@@ -262,7 +268,8 @@ def localize_zero_state(zero: Any, state: dict[str, Any]) -> dict[str, Any]:
     for group, local_group, saved in zip(zero.param_groups, zero.optim.param_groups, state["param_groups"], strict=True):
         group.update(saved)
         local_group.update({key: value for key, value in group.items() if key != "params"})
-    place, held = _index_parameters(zero), state["state"][SCATTERED]
+    place = _index_parameters(zero)
+    held = state["state"][SCATTERED]
     known = [(i, place[param]) for i, param in enumerate(list_parameters(zero.optim))]
     local: dict[str, Any] = zero.optim.state_dict() | {"state": {i: held[number] for i, number in known if number in held}}
     return local

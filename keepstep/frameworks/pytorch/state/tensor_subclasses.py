@@ -41,11 +41,14 @@ def flatten_subclass(tensor: Any, whole: torch.Tensor, convert: Callable[[torch.
     ``whole`` is the DTensor of which it is a shard, or else the tensor itself. Raises StateError."""
     if isinstance(tensor, AsyncCollectiveTensor):
         tensor = tensor.wait()
-    if not (inner := inner_tensors(tensor)):
+    inner = inner_tensors(tensor)
+    if not inner:
         return convert(tensor)
-    kind, (names, settings) = type(tensor), tensor.__tensor_flatten__()
+    kind = type(tensor)
+    (names, settings) = tensor.__tensor_flatten__()
     try:
-        if others := [name for name in names if name not in inner]:
+        others = [name for name in names if name not in inner]
+        if others:
             raise UnsavableValueError(getattr(tensor, others[0]))
         saved = _save_settings(tensor, settings)
     except UnsavableValueError as error:
@@ -108,6 +111,7 @@ class _SettingsAllowlist(RestoreAllowlist):
 
 @cache
 def _allowlist_of(kind: type) -> RestoreAllowlist:
-    allowlist = _SettingsAllowlist({package_of(kind)} - {"torch"})  # torch has classes that compile and run code
+    # torch has classes that compile and run code.
+    allowlist = _SettingsAllowlist({package_of(kind)} - {"torch"})
     allowlist.add_type(kind)
     return allowlist

@@ -28,7 +28,8 @@ def check_fully_shard(model: Any) -> None:
     modules = [module for module in model.modules() if isinstance(module, FSDPModule)]
     for module in modules:
         FULLY_SHARD.check(FSDPModule=module)
-        if not hasattr(state := module._get_fsdp_state(), "_fsdp_param_groups"):
+        state = module._get_fsdp_state()
+        if not hasattr(state, "_fsdp_param_groups"):
             FULLY_SHARD.check(FSDPState=state)
     for group in fsdp_groups(modules):
         FULLY_SHARD.check(FSDPParamGroup=group)
@@ -67,6 +68,7 @@ def find_unreduced_params(modules: Sequence[Any]) -> Iterator[Any]:
             yield from flat._params or [flat]
     for group in fsdp_groups(modules):
         for param in group.fsdp_params:
-            whole = param.unsharded_param.grad if hasattr(param, "unsharded_param") else None  # the first forward pass sets it
+            # The first forward pass sets it.
+            whole = param.unsharded_param.grad if hasattr(param, "unsharded_param") else None
             if any(each is not None for each in (whole, param.unsharded_accumulated_grad, group._partial_reduce_output)):
                 yield param.sharded_param

@@ -29,19 +29,23 @@ def _install_hooks(gate: CopyGate) -> Iterator[Any]:
     """Install the hooks one by one, and yield a context that removes each."""
     BACKGROUND_COPIES.check(torch=torch)
     before_change = torch.compiler.disable(gate.before_change)
-    changing, freeing = partial(_prepend_call, before_change), partial(_guard_freeing_method, gate)
+    changing = partial(_prepend_call, before_change)
+    freeing = partial(_guard_freeing_method, gate)
     yield register_optimizer_step_pre_hook(_update_hook(before_change))
     yield BACKGROUND_COPIES.decorate(torch.nn.Module, load_state_dict=changing)
-    if engine := getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None):
+    engine = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
+    if engine:
         ENGINE_UPDATES.check(DeepSpeedEngine=engine)
-        yield ENGINE_UPDATES.decorate(engine, _take_model_step=changing)  # it changes some moments before its optimizer's step
+        # It changes some moments before its optimizer's step.
+        yield ENGINE_UPDATES.decorate(engine, _take_model_step=changing)
     # Version counters miss writes through these aliases.
     aliases = {name: _GuardedMethod(name, torch.compiler.disable(partial(_before_use, gate))) for name in ("numpy", "__dlpack__")}
     yield BACKGROUND_COPIES.replace(
         torch.Tensor, data=_GuardedProperty("data", torch.compiler.disable(partial(_before_data, gate))), **aliases
     )
     yield BACKGROUND_COPIES.decorate(DTensor, to_local=partial(_guard_to_local, gate))
-    for graph in filter(None, (torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", None))):  # it may hold an update, and runs no hook
+    # It may hold an update, and runs no hook.
+    for graph in filter(None, (torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", None))):
         yield BACKGROUND_COPIES.decorate(graph, replay=changing, capture_begin=partial(_prepend_call, gate.before_capture))
     yield BACKGROUND_COPIES.decorate(torch.UntypedStorage, resize_=freeing, _share_fd_cpu_=freeing, _share_filename_cpu_=freeing)
     yield BACKGROUND_COPIES.decorate(torch.Tensor, resize_=freeing, resize_as_=freeing)
@@ -69,7 +73,8 @@ def _update_hook(before_change: Callable[[], None]) -> Any:
 
     def hook(optimizer: Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         if torch.compiler.is_compiling() and _needs_one_graph():
-            return None  # waiting would break the graph. The change is noticed, and copies block from then on
+            # Waiting would break the graph. The change is noticed, and copies block from then on.
+            return None
         return uncompiled(args, options)
 
     return hook
@@ -92,7 +97,9 @@ class _GuardedMethod:
     ``torch.Tensor`` itself still gives the original, because subclasses look that up in their tables."""
 
     def __init__(self, name: str, before: Callable[[Any], None]) -> None:
-        self._name, self._before, self._original = name, before, getattr(torch.Tensor, name)
+        self._name = name
+        self._before = before
+        self._original = getattr(torch.Tensor, name)
 
     def __get__(self, tensor: Any, kind: Any = None) -> Any:
         if tensor is None:
@@ -101,7 +108,8 @@ class _GuardedMethod:
         return self._original.__get__(tensor, kind)
 
     def __eq__(self, other: object) -> bool:
-        return other is self or other is self._original  # or torch.compile would think that each subclass overrides it
+        # Or torch.compile would think that each subclass overrides it.
+        return other is self or other is self._original
 
     def __hash__(self) -> int:
         return hash(self._original)
@@ -114,9 +122,11 @@ class _GuardedProperty(_GuardedMethod):
 
 
 def _before_data(gate: CopyGate, tensor: Any) -> None:
-    if is_flattened(tensor):  # each forward pass would wait. Its shard has aliases, so a write shows in its sum
+    # Each forward pass would wait. Its shard has aliases, so a write shows in its sum.
+    if is_flattened(tensor):
         return
-    if isinstance(tensor, torch.nn.Parameter | DTensor):  # this may be an update, for which only its stream has to wait
+    # This may be an update, for which only its stream has to wait.
+    if isinstance(tensor, torch.nn.Parameter | DTensor):
         gate.before_change()
     else:
         _before_use(gate, tensor)
@@ -124,7 +134,8 @@ def _before_data(gate: CopyGate, tensor: Any) -> None:
 
 def _before_use(gate: CopyGate, owner: Any) -> None:
     """Wait if a copy reads the memory of this tensor or storage."""
-    with contextlib.suppress(RuntimeError), torch._C.DisableTorchFunction():  # it may have no memory of its own
+    # It may have no memory of its own.
+    with contextlib.suppress(RuntimeError), torch._C.DisableTorchFunction():
         storage = owner if isinstance(owner, torch.UntypedStorage) else owner.untyped_storage()
         if storage.device.type != "meta" and (size := storage.nbytes()):
             gate.before_use(storage.data_ptr(), storage.data_ptr() + size)

@@ -46,5 +46,6 @@ class SqlAudit:
 
 def add_entries(connection: Connection, entries: Iterable[AuditRecord]) -> None:
     """Record KeepStep's own changes, in the transaction that makes them."""
-    if rows := [encode_row(AUDIT, entry) for entry in entries]:
+    rows = [encode_row(AUDIT, entry) for entry in entries]
+    if rows:
         connection.execute(insert(AUDIT), rows)

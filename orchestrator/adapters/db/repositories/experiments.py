@@ -31,7 +31,8 @@ from orchestrator.core.notifications.messages import build_job_notifications
 from orchestrator.core.submission.references import list_named_references
 
 CANCELS = 50  # suspended members at a time, so that the control loop's passes stay short
-_MEMBER, _STATE = TypeAdapter(ExperimentMember), TypeAdapter[ExperimentState | None](ExperimentState | None)
+_MEMBER = TypeAdapter(ExperimentMember)
+_STATE = TypeAdapter[ExperimentState | None](ExperimentState | None)
 _STATUS = ("state", "reason", "message", "started_at", "ended_at", "suspended_at", "resumed_at", "waits", "chain", "set_state")
 _OPEN = select(JOBS).where(JOBS.c.kind.in_(("sweep", "study")), JOBS.c.state.in_(OPEN_STATES))
 
@@ -90,7 +91,8 @@ class SqlExperiments:
             guarded_update(connection, job, _STATUS)
             insert_events(connection, job, moves.events)
             sealed = connection.execute(select(SECRETS.c.sealed).where(SECRETS.c.job_id == job.id)).scalar() if new else None
-            for made, event in new:  # the set outlives its members, and holds the references of their paths
+            # The set outlives its members, and holds the references of their paths.
+            for made, event in new:
                 insert_job(connection, made, event, sealed, list_named_references(made.spec, made.origin))
             upsert(
                 connection,
@@ -131,7 +133,8 @@ def take_over_members(connection: Connection, retry: Job) -> None:
 
 
 def _cancel_members(connection: Connection, job: Job) -> None:
-    own, suspended = JOBS.c.member_of == job.id, JobState.SUSPENDED.value
+    own = JOBS.c.member_of == job.id
+    suspended = JobState.SUSPENDED.value
     first = connection.execute(select(JOBS.c.id).where(own, JOBS.c.state == suspended).order_by(JOBS.c.created_at).limit(CANCELS)).scalars()
     others = and_(own, JOBS.c.state.in_([state for state in OPEN_STATES if state != suspended]))
     wanted = {"desired": DesiredJobState.CANCEL.value, "grace_s": job.grace_s, "forced": job.forced}

@@ -25,17 +25,20 @@ class SqlFeed:
 
     def __init__(self, engine: Engine, visible: Sequence[ColumnElement[bool]]) -> None:
         self._engine = engine
-        self._jobs = [*visible, JOBS.c.member_of == ""]  # the conditions for every job that the feed and its summary cover
+        # The conditions for every job that the feed and its summary cover.
+        self._jobs = [*visible, JOBS.c.member_of == ""]
         self._events = [EVENTS.c.member_of == "", *([exists().where(JOBS.c.id == EVENTS.c.job_id, *visible)] if visible else [])]
 
     def page(self, topics: Collection[FeedTopic] | None, limit: int, after: str | None) -> tuple[list[FeedItem], str | None]:
         """Return a page of the notable events of ``topics``, or (None) of all events, and the next cursor. Raises BadCursor."""
         last = None if after is None else cursors.decode_cursor("events of the feed", after, (float, int, int))
-        of_jobs, of_nodes = select(EVENTS).where(*self._events), select(NODE_EVENTS)
+        of_jobs = select(EVENTS).where(*self._events)
+        of_nodes = select(NODE_EVENTS)
         if topics is not None:
             of_jobs = of_jobs.where(EVENTS.c.reason.in_(list_topic_reasons(*(topic for topic in topics if topic in _OF_JOBS))))
             of_nodes = of_nodes.where(NODE_EVENTS.c.reason.in_(list_topic_reasons(*(topic for topic in topics if topic not in _OF_JOBS))))
-        events = _select_newest(of_jobs, EVENTS, limit + 1, last).subquery()  # join afterwards, so that an index provides the order
+        # Join afterwards, so that an index provides the order.
+        events = _select_newest(of_jobs, EVENTS, limit + 1, last).subquery()
         with read_transaction(self._engine) as connection:
             named = connection.execute(select(events, JOBS.c.name, JOBS.c.state).join(JOBS, JOBS.c.id == events.c.job_id))
             items = [_of_job(e) for e in named]
@@ -50,7 +53,8 @@ class SqlFeed:
         troubled_jobs = select(other.c.job_id).where(other.c.reason.in_([*map(str, ENDED_BY)]), other.c.at > since)
         ends_trouble = EVENTS.c.reason.in_([*map(str, ENDED_BY.values())]) & EVENTS.c.job_id.in_(troubled_jobs)
         wanted = EVENTS.c.reason.in_(TROUBLE) | ends_trouble, EVENTS.c.at > since, *self._events
-        lost_attempt = case((EVENTS.c.reason == Reason.GROUP_LOST.value, EVENTS.c.attempt))  # each has several events
+        # Each has several events.
+        lost_attempt = case((EVENTS.c.reason == Reason.GROUP_LOST.value, EVENTS.c.attempt))
         of_jobs = _select_grouped(EVENTS, wanted, lost_attempt, EVENTS.c.job_id)
         of_jobs = of_jobs.add_columns(JOBS.c.name, JOBS.c.state).join(JOBS, JOBS.c.id == EVENTS.c.job_id)
         of_nodes = NODE_EVENTS.c.reason.in_(_NODE_TROUBLE), NODE_EVENTS.c.at > since
@@ -114,7 +118,8 @@ def _key(item: FeedItem) -> tuple[float, int, int]:
 def _select_newest(query: Select[Any], table: Table, limit: int, last: cursors.CursorKey | None) -> Select[Any]:
     """Return the rows that come before the ``_key`` ``last``."""
     if last is not None:
-        (at, last_kind, last_id), kind = last, int(table is EVENTS)
+        (at, last_kind, last_id) = last
+        kind = int(table is EVENTS)
         same_time = table.c.id < last_id if kind == last_kind else true() if kind == 0 else false()
         query = query.where(table.c.at <= at, or_(table.c.at < at, same_time))
     return query.order_by(table.c.at.desc(), table.c.id.desc()).limit(limit)

@@ -63,7 +63,8 @@ def read_job_page(
             continue
         query = _KEYS.where(jobs, *conditions).order_by(*(c if oldest_first else c.desc() for c in (time, JOBS.c.id)))
         if last and number == first:
-            key, border = tuple_(time, JOBS.c.id), tuple_(*map(literal, last))
+            key = tuple_(time, JOBS.c.id)
+            border = tuple_(*map(literal, last))
             query = query.where(key > border if oldest_first else key < border)
         found += [(number, columns) for columns in connection.execute(query.limit(limit + 1 - len(found))).all()]
     totals = accumulate(columns.spec_length for _, columns in found[:limit])

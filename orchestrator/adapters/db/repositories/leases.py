@@ -63,7 +63,8 @@ class SqlLeases:
     def _replace(self, before: LeaderLease, after: LeaderLease, *, any_beat: bool = False) -> bool:
         unchanged = [_MINE, LEASES.c.fence == before.fence] + ([] if any_beat else [LEASES.c.beats == before.beats])
         values = {"holder": after.holder, "cluster": after.cluster, "beats": after.beats, "passed_at": after.passed_at}
-        if after.fence != before.fence:  # PostgreSQL locks the key for any assignment, even of the same value
+        # PostgreSQL locks the key for any assignment, even of the same value.
+        if after.fence != before.fence:
             values["fence"] = after.fence
         with write_transaction(self._engine) as connection:
             return connection.execute(update(LEASES).where(*unchanged).values(values)).rowcount == 1
@@ -83,7 +84,8 @@ class DatabaseInUseError(SettingsError):
 @contextmanager
 def lock_sqlite_file(url: str | URL) -> Iterator[bool]:
     """Reserve a SQLite file for this server and yield True; yield False for other databases. Raises OtherServer if it is in use."""
-    if (path := sqlite_path(url)) is None:
+    path = sqlite_path(url)
+    if path is None:
         yield False
         return
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -25,7 +25,8 @@ from workers.contract.messages import FailureClass
 from workers.contract.timesheet import TIMED_BUCKETS
 
 TINY_STEPS = 1e-6  # above the rounding error of steps that are spread over periods
-_USER_KEY = "@user"  # keeps the submitter of a deleted job among its past labels; no label can have this name
+# Keeps the submitter of a deleted job among its past labels; no label can have this name.
+_USER_KEY = "@user"
 _USERS = select(JOBS.c.id.label("job_id"), literal(_USER_KEY).label("key"), JOBS.c.user.label("value")).where(JOBS.c.user != "")
 _SHARES = TypeAdapter(tuple[HardwareShare, ...])
 _KEYS = {
@@ -53,7 +54,8 @@ class SqlLedger:
         key: Any = _KEYS.get(kind)
         if label:
             labels = union_all(*(select(table).where(table.c.key == escape_column(label)) for table in (LABELS, PAST_LABELS))).subquery()
-            source, key = PERIODS.outerjoin(labels, labels.c.job_id == PERIODS.c.job_id), labels.c.value
+            source = PERIODS.outerjoin(labels, labels.c.job_id == PERIODS.c.job_id)
+            key = labels.c.value
         elif kind == "user":
             users = union_all(_USERS, select(PAST_LABELS).where(PAST_LABELS.c.key == _USER_KEY)).subquery()
             source = PERIODS.outerjoin(users, users.c.job_id == PERIODS.c.job_id)
@@ -95,8 +97,10 @@ class SqlLedger:
 
     def failures(self, since: float, now: float) -> tuple[int, float]:
         """Return the failures that no script or drill has caused since a time (Unix seconds), and the node hours of that time."""
-        recent, nodes = ATTEMPTS.c.created_at >= since, ATTEMPTS.c.nodes
-        count = (func.length(nodes) - func.length(func.replace(nodes, '"index"', '"inde"'))).cast(Double)  # without parsing the JSON
+        recent = ATTEMPTS.c.created_at >= since
+        nodes = ATTEMPTS.c.nodes
+        # Without parsing the JSON.
+        count = (func.length(nodes) - func.length(func.replace(nodes, '"index"', '"inde"'))).cast(Double)
         held = select(func.sum((func.coalesce(ATTEMPTS.c.ended_at, now) - ATTEMPTS.c.created_at) * count)).where(recent)
         of_attempt = (ATTEMPTS.c.job_id == INCIDENTS.c.job_id) & (ATTEMPTS.c.number == INCIDENTS.c.attempt)
         failed = select(func.count()).join_from(INCIDENTS, ATTEMPTS, of_attempt).where(recent, INCIDENTS.c.drill.is_(None))
@@ -129,7 +133,8 @@ def _write_off(connection: Connection, job: Job, steps: float) -> None:
             found["number"], found["start"], _parse_shares(found["shares"]), sum(buckets.values()), buckets, found["steps"]
         )
         _save(connection, job, found["attempt"], [write_off_steps(period, steps)])
-        if (steps := steps - period.steps) <= TINY_STEPS:
+        steps = steps - period.steps
+        if steps <= TINY_STEPS:
             return
 
 
@@ -140,7 +145,8 @@ def keep_labels(connection: Connection, job_id: str) -> None:
 
 
 def _save(connection: Connection, job: Job, attempt: int, periods: Sequence[LedgerPeriod]) -> None:
-    name = job.name.rpartition("-")[0] if job.member_of else job.name  # usage shows a set as one row
+    # Usage shows a set as one row.
+    name = job.name.rpartition("-")[0] if job.member_of else job.name
     owner = {"job_id": job.id, "attempt": attempt, "name": escape_column(name), "project": job.project, "member_of": job.member_of}
     rows = [
         owner
@@ -151,7 +157,8 @@ def _save(connection: Connection, job: Job, attempt: int, periods: Sequence[Ledg
         if period.seconds
     ]
     upsert(connection, PERIODS, rows, ("job_id", "attempt", "number"))
-    if empty := [period.number for period in periods if not period.seconds]:
+    empty = [period.number for period in periods if not period.seconds]
+    if empty:
         connection.execute(delete(PERIODS).where(PERIODS.c.job_id == job.id, PERIODS.c.attempt == attempt, PERIODS.c.number.in_(empty)))
 
 

@@ -42,7 +42,8 @@ _TRAINING = (
 
 def archive_job_metrics(connection: Connection, job_id: str) -> None:
     """Save what a job added to the counters. Call it just before the job is deleted."""
-    waits, failures = _WAITS.where(JOBS.c.id == job_id), _FAILURES.where(INCIDENTS.c.job_id == job_id)
+    waits = _WAITS.where(JOBS.c.id == job_id)
+    failures = _FAILURES.where(INCIDENTS.c.job_id == job_id)
     connection.execute(insert(PAST_JOBS).from_select(["queue_wait", "start"], waits))
     connection.execute(insert(PAST_FAILURES).from_select(["cause", "kind", "recovery_seconds", "lost_steps"], failures))
 

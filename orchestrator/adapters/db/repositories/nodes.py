@@ -35,11 +35,13 @@ from workers.contract.messages import Incident
 
 _log = logging.getLogger(__name__)
 HISTORY_S = 90 * DAY
-_RECORD, _USAGE = TypeAdapter(NodeRecord), TypeAdapter(Usage)
+_RECORD = TypeAdapter(NodeRecord)
+_USAGE = TypeAdapter(Usage)
 
 # These run in every reconciler pass, and building a statement takes longer than running it.
 _VERSIONS = select(NODES.c.name, NODES.c.version, NODES.c.seen_since)
-# These two return one text. SQLite gives up the interpreter lock for each row, so many rows are slow while the reconciler computes.
+# These two return one text. SQLite gives up the interpreter lock for each row, so many rows are
+# slow while the reconciler computes.
 _ALL_VERSIONS = select(func.aggregate_strings(NODES.c.name + " " + NODES.c.version.cast(Text) + " " + NODES.c.seen_since.cast(Text), ","))
 _IS_OPEN = ATTEMPTS.c.state.in_([state.value for state in AttemptState if state is not AttemptState.ENDED])
 _PLACES = select(func.aggregate_strings('["' + ATTEMPTS.c.job_id + '",' + ATTEMPTS.c.nodes + "]", ",")).where(_IS_OPEN)
@@ -62,21 +64,27 @@ class SqlNodes:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._parsed: dict[tuple[object, ...], NodeRecord] = {}  # by row of _VERSIONS; records change rarely and are read often
-        self._last: tuple[str | None, dict[str, NodeRecord]] = (None, {})  # _ALL_VERSIONS, and the records that were read after it
+        # By row of _VERSIONS; records change rarely and are read often.
+        self._parsed: dict[tuple[object, ...], NodeRecord] = {}
+        # _ALL_VERSIONS, and the records that were read after it.
+        self._last: tuple[str | None, dict[str, NodeRecord]] = (None, {})
 
     def records(self) -> dict[str, NodeRecord]:
-        known, (last_versions, records) = self._parsed, self._last
+        known = self._parsed
+        (last_versions, records) = self._last
         with read_transaction(self._engine) as connection:
-            if (versions := connection.execute(_ALL_VERSIONS).scalar()) == last_versions:
+            versions = connection.execute(_ALL_VERSIONS).scalar()
+            if versions == last_versions:
                 return dict(records)
             keys = [tuple(columns) for columns in connection.execute(_VERSIONS)]
             parsed = {key: known[key] for key in keys if key in known}
-            if changed := [key[0] for key in keys if key not in known]:
+            changed = [key[0] for key in keys if key not in known]
+            if changed:
                 for columns in connection.execute(select(NODES).where(NODES.c.name.in_(changed))):
                     parsed[columns.name, columns.version, columns.seen_since] = _record(columns._asdict())
         records = {record.name: record for record in parsed.values()}
-        self._parsed, self._last = parsed, (versions, records)
+        self._parsed = parsed
+        self._last = (versions, records)
         return dict(records)
 
     def alarms(self) -> ClusterAlarms:
@@ -146,7 +154,8 @@ class SqlNodes:
             for record in plan.forget:
                 connection.execute(delete(NODES).where(NODES.c.name == record.name, NODES.c.version == record.version))
             upsert(connection, META, [{"key": key, "value": json.dumps(at)} for key, at in plan.alarms.items()], ("key",))
-            if events := plan.all_events:
+            events = plan.all_events
+            if events:
                 connection.execute(insert(NODE_EVENTS), [encode_row(NODE_EVENTS, event) for event in events])
                 connection.execute(delete(NODE_EVENTS).where(NODE_EVENTS.c.at < events[0].at - HISTORY_S))
                 add_notifications(connection, build_node_notifications(events))

@@ -28,7 +28,8 @@ from orchestrator.core.notifications.receivers import MAX_TARGETS, SETTING, Deli
 from orchestrator.errors import RefusedError
 
 BATCH = 200
-_TARGET, _NOTICE = TypeAdapter(NotificationReceiver), TypeAdapter(Notification)
+_TARGET = TypeAdapter(NotificationReceiver)
+_NOTICE = TypeAdapter(Notification)
 _TARGETS = select(TARGETS).order_by(TARGETS.c.name)
 _NEW = select(NOTICES).order_by(NOTICES.c.id).limit(BATCH)
 _WAITING = select(DELIVERIES.c.target_id, func.count()).group_by(DELIVERIES.c.target_id)
@@ -76,7 +77,8 @@ class SqlOutbox:
         """Raises Refused, Forbidden."""
         with write_transaction(self._engine) as connection:
             lock_creator(connection, target.created_with, Permission.OPERATE)
-            # With this lock, the project is not removed meanwhile. A later one of that name would inherit the target.
+            # With this lock, the project is not removed meanwhile. A later one of that name would
+            # inherit the target.
             project = select(PROJECTS.c.name).where(PROJECTS.c.name == target.project).with_for_update()
             if target.project not in (ALL_PROJECTS, DEFAULT_PROJECT) and connection.execute(project).first() is None:
                 raise RefusedError("project_not_found", f"project {target.project} does not exist; see `keepstep project list`", "project")
@@ -114,7 +116,8 @@ class SqlOutbox:
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
             targets = _read_receivers(connection, _TARGETS.with_for_update(read=True, key_share=True))
-            if rows := [encode_row(DELIVERIES, notice) | {"target_id": t.id} for notice in notices for t in targets if t.wants(notice)]:
+            rows = [encode_row(DELIVERIES, notice) | {"target_id": t.id} for notice in notices for t in targets if t.wants(notice)]
+            if rows:
                 connection.execute(insert(DELIVERIES), rows)
             connection.execute(delete(NOTICES).where(NOTICES.c.id.in_([notice.id for notice in notices])))
 

@@ -39,7 +39,8 @@ _RESTS = and_(
     JOBS.c.stop_at.is_not(None),
     func.coalesce(JOBS.c.step, 0) >= JOBS.c.stop_at,
 )
-_IS_SET = JOBS.c.kind.in_(("sweep", "study"))  # with kind = 'job', SQLite would go through that index
+# With kind = 'job', SQLite would go through that index.
+_IS_SET = JOBS.c.kind.in_(("sweep", "study"))
 _ROWS = (
     select(JOBS, ATTEMPTS)
     .join(ATTEMPTS, and_(ATTEMPTS.c.job_id == JOBS.c.id, ATTEMPTS.c.number == JOBS.c.attempt), isouter=True)
@@ -92,7 +93,8 @@ def _fetch(connection: Connection, ids: Sequence[str]) -> list[Any]:
 def _merge(
     last: _CachedJobs, changed: set[str], unstamped: frozenset[str], rows: Sequence[Any]
 ) -> tuple[dict[str, Job], dict[str, Attempt]]:
-    jobs, gone = dict(last.jobs), set(changed)
+    jobs = dict(last.jobs)
+    gone = set(changed)
     attempts = {job_id: attempt for job_id, attempt in last.attempts.items() if job_id not in changed}
     is_sorted = True
     for job, attempt in filter(None, map(_decode, rows)):

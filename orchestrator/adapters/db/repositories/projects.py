@@ -55,7 +55,8 @@ class SqlProjects:
 
     def assign_uid(self, name: str, uids: range) -> int | None:
         """Return a project's uid. If it has none, give it one of ``uids`` that no project ever had; None if all are used."""
-        start = randbelow(len(uids))  # or other installations on the same machines, and restored backups, would choose the same
+        # Or other installations on the same machines, and restored backups, would choose the same.
+        start = randbelow(len(uids))
         with write_transaction(self._engine) as connection:
             insert_new(connection, PROJECTS, [encode_row(PROJECTS, Project(name))], ("name",))
             known: int | None = connection.execute(select(PROJECTS.c.uid).where(PROJECTS.c.name == name).with_for_update()).scalar()
@@ -93,10 +94,12 @@ class SqlProjects:
         said = exists().where(EVENTS.c.job_id == ATTEMPTS.c.job_id, EVENTS.c.reason == str(EventReason.MEMORY_NOT_LIMITED))
         return [job_id for (job_id,) in self._rows(select(ATTEMPTS.c.job_id).where(_LIVE, said).order_by(ATTEMPTS.c.job_id).limit(3))]
 
-    # An owner is "user:NAME" or "project:NAME". An item is the sha256 of a bundle, or the id of an upload.
+    # An owner is "user:NAME" or "project:NAME". An item is the sha256 of a bundle, or the id of an
+    # upload.
 
     def add_owner(self, items: Iterable[str], owner: str) -> None:
-        if rows := [{"item": item, "owner": owner} for item in items]:
+        rows = [{"item": item, "owner": owner} for item in items]
+        if rows:
             with write_transaction(self._engine) as connection:
                 insert_new(connection, OWNERS, rows, ("item", "owner"))
 

@@ -46,7 +46,8 @@ class JobQueries:
     ``principal`` finds only the jobs of projects that it may view. Methods that take a job's id expect one that ``job`` has returned."""
 
     def __init__(self, engine: Engine, principal: Principal) -> None:
-        self._engine, self.principal = engine, principal
+        self._engine = engine
+        self.principal = principal
         projects = principal.reach(Permission.VIEW)
         self._visible = () if projects is None else (JOBS.c.project.in_(sorted(projects)),)
 
@@ -145,7 +146,8 @@ class JobQueries:
 
     def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
         """Return the steps at which each job had incidents."""
-        steps = func.aggregate_strings(INCIDENTS.c.last_step.cast(Text), " ")  # much faster than a row for each
+        # Much faster than a row for each.
+        steps = func.aggregate_strings(INCIDENTS.c.last_step.cast(Text), " ")
         query = select(INCIDENTS.c.job_id, steps).where(INCIDENTS.c.job_id.in_(job_ids)).group_by(INCIDENTS.c.job_id)
         return {job_id: [*map(int, found.split())] for job_id, found in self._rows(query) if found}
 

@@ -146,7 +146,8 @@ def lock_sources(connection: Connection, references: Collection[DataReference], 
     job_ids = {source for source in sources if JOB_ID.fullmatch(source)}
     if job.parent is not None:
         job_ids.add(job.parent)
-    if missing := job_ids - lock_jobs(connection, job_ids):
+    missing = job_ids - lock_jobs(connection, job_ids)
+    if missing:
         raise SourceDeletedError(f"job {min(missing)} was deleted, with its checkpoints and outputs")
     for source in sources:
         if source.startswith(SCHEME):
@@ -181,7 +182,8 @@ def _require_pin(connection: Connection, reference: DataReference) -> None:
     parsed = parse_folder_name(reference.checkpoint)
     if parsed is None:
         return
-    job_id, step = reference.source, parsed[0]
+    job_id = reference.source
+    step = parsed[0]
     state = connection.scalar(select(JOBS.c.state).filter_by(id=job_id))
     pinned = connection.scalars(select(CHECKPOINTS.c.url).filter_by(job_id=job_id).where(CHECKPOINTS.c.pinned_at.is_not(None))).all()
     if state not in FINAL_STATES and reference.checkpoint not in map(posixpath.basename, pinned):

@@ -46,11 +46,14 @@ class SqlStoredBytes:
 
 def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) -> None:
     """Raise Refused ``too_many_jobs`` or ``storage_limit`` unless the user of a new job may add it."""
-    connection.execute(select(USERS.c.name).filter_by(name=job.user).with_for_update())  # so that concurrent submits see each other
+    # So that concurrent submits see each other.
+    connection.execute(select(USERS.c.name).filter_by(name=job.user).with_for_update())
     added = job.set_state.parallel if job.set_state else 1
-    if problem := limits.explain_full_queue(job.user, _count_waiting_jobs(connection, job.user), added):
+    problem = limits.explain_full_queue(job.user, _count_waiting_jobs(connection, job.user), added)
+    if problem:
         raise RefusedError("too_many_jobs", problem)
-    if problem := limits.explain_full_storage(job.user, _sum_stored_bytes(connection, job.user)):
+    problem = limits.explain_full_storage(job.user, _sum_stored_bytes(connection, job.user))
+    if problem:
         raise RefusedError("storage_limit", problem)
 
 
@@ -64,6 +67,7 @@ def _count_waiting_jobs(connection: Connection, user: str) -> int:
 
 def _sum_stored_bytes(connection: Connection, user: str) -> float:
     sent = select(func.sum(STORED_ITEMS.c.bytes)).where(STORED_ITEMS.c.user == user)
-    reported = cast(CHECKPOINTS.c.bytes, Double)  # jobs report these sizes, so a sum of integers could overflow
+    # Jobs report these sizes, so a sum of integers could overflow.
+    reported = cast(CHECKPOINTS.c.bytes, Double)
     saved = select(func.sum(reported)).join_from(JOBS, CHECKPOINTS).where(JOBS.c.user == user, reported > 0)
     return sum(float(connection.scalar(query) or 0) for query in (sent, saved))

@@ -11,7 +11,9 @@ from pathlib import Path
 from keepstep.client.errors import SettingsError
 from orchestrator.saved_options import ClusterNetwork, load_network
 
-PORTS = range(6379, 6479)  # Ray's usual one first. A port that the kernel picks could go to any connection while the cluster is down
+# Ray's usual one first. A port that the kernel picks could go to any connection while the cluster
+# is down.
+PORTS = range(6379, 6479)
 USE_OWN_ADDRESS = "give `--host` the address at which the other machines reach this one (`hostname -I` lists them)"
 
 
@@ -30,7 +32,8 @@ def resolve_host(host: str) -> str:
 def choose_network(state_dir: Path, host: str) -> ClusterNetwork:
     """Return the token and port that joined machines know, or new ones. Raises SettingsError if the port is taken."""
     wildcard = "::" if ":" in resolve_host(host) else "0.0.0.0"  # Ray listens at all addresses
-    if known := load_network(state_dir):
+    known = load_network(state_dir)
+    if known:
         if not _is_free(wildcard, known.port):
             raise SettingsError(f"ray: another program has port {known.port}, where joined machines look for the cluster; stop it first")
         return replace(known, host=host)

@@ -16,7 +16,8 @@ from workers.system.processes import CLUSTER_MARK, read_variable
 
 GUARD_MARK = "KEEPSTEP_PORT_GUARD"  # set on the process that holds the guards of the server's port
 KILL_INTERVAL_S = 0.1
-HEAD = {"gcs_server": "", "raylet": "/sockets/raylet"}  # process name: end of an argument that only the head's process has
+# Process name: end of an argument that only the head's process has.
+HEAD = {"gcs_server": "", "raylet": "/sockets/raylet"}
 
 
 def find_head(cluster: ClusterRecord) -> dict[str, psutil.Process]:

@@ -73,7 +73,8 @@ def cluster_shm_folder(cluster_id: str) -> Path:
 
 def cluster_tmp_folder(cluster_id: str) -> Path:
     """Return the folder for temporary files of a cluster's ranks."""
-    return Path(tempfile.gettempdir()) / f"ks-{cluster_id}"  # short: see workers.system.processes.temporary_folder
+    # Short: see workers.system.processes.temporary_folder.
+    return Path(tempfile.gettempdir()) / f"ks-{cluster_id}"
 
 
 def folder_variables(cluster: ClusterRecord) -> dict[str, str]:

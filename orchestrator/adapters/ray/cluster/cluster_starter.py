@@ -51,7 +51,8 @@ def launch_cluster(state_dir: Path, cluster: ClusterRecord, numbers: Iterable[in
 
 def begin_nodes(state_dir: Path, cluster: ClusterRecord, numbers: Iterable[int]) -> subprocess.Popen[str]:
     wanted = {
-        "temp_dir": f"{cluster.temp_dir}/ray",  # Ray makes this folder writable for all users, but they cannot enter its parent
+        # Ray makes this folder writable for all users, but they cannot enter its parent.
+        "temp_dir": f"{cluster.temp_dir}/ray",
         "address": cluster.address,
         "host": cluster.host,
         "port": cluster.port,
@@ -84,11 +85,14 @@ def _environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str]:
         cache.ROOT: os.environ.get(cache.ROOT) or str(state_dir.absolute() / "cache"),
         **{name: os.environ.get(name, "") for name in (cache.LIMIT, container_engines.ENGINE, container_engines.OPTIONS, TRUSTED_NETWORKS)},
         **({JOINABLE_MARK: "1"} if cluster.host else {}),
-        "SPT_NOENV": "1",  # else Ray overwrites the environment, and CLUSTER_MARK in it, with process titles
+        # Else Ray overwrites the environment, and CLUSTER_MARK in it, with process titles.
+        "SPT_NOENV": "1",
         "RAY_USAGE_STATS_ENABLED": "0",
-        "RAY_raylet_start_wait_time_s": "5",  # limit of one check for a registered raylet; the starter repeats it
+        # Limit of one check for a registered raylet; the starter repeats it.
+        "RAY_raylet_start_wait_time_s": "5",
     }
-    if timeout := os.environ.get(HEALTH_TIMEOUT):
+    timeout = os.environ.get(HEALTH_TIMEOUT)
+    if timeout:
         own[HEALTH_TIMEOUT] = timeout
     if os.environ.get(SEPARATE_MARK) == "1":
         own[SEPARATE_MARK] = "1"

@@ -115,11 +115,13 @@ def _start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> ClusterRe
     """Try once to start a cluster, until ``deadline`` (monotonic). Cleans up on failure. Raises StartFailed."""
     # Not in the state folder: the paths of Ray's Unix sockets are limited to 107 bytes.
     temp_dir = tempfile.mkdtemp(prefix="keepstep-", dir="/tmp")
-    cluster_id = lost.id if (lost := load_cluster(state_dir)) else secrets.token_hex(8)
+    lost = load_cluster(state_dir)
+    cluster_id = lost.id if lost else secrets.token_hex(8)
     cluster = replace(wanted, id=cluster_id, token=wanted.token or secrets.token_hex(32), temp_dir=temp_dir, version=own_version())
     save_cluster(state_dir, cluster)
     try:
-        for folder in (cluster_shm_folder(cluster.id), cluster_tmp_folder(cluster.id)):  # now, before other users can learn the name
+        # Now, before other users can learn the name.
+        for folder in (cluster_shm_folder(cluster.id), cluster_tmp_folder(cluster.id)):
             make_private(folder)
         pem = ray_tls.issue_pem(cluster.token, {*ray_tls.list_local_hosts(), cluster.host} if cluster.host else ray_tls.LOOPBACK_HOSTS)
         cluster = replace(cluster, certificate=str(ray_tls.write_pem(state_dir / CERTIFICATE, pem)))
@@ -157,8 +159,12 @@ class EmbeddedCluster:
         port_guards: Sequence[int] = (),
         host: str | None = None,
     ) -> None:
-        self._state_dir, self._nodes, self._gpus, self._labels = state_dir, nodes, gpus_per_node, labels
-        self._port_guards, self._host = port_guards, host
+        self._state_dir = state_dir
+        self._nodes = nodes
+        self._gpus = gpus_per_node
+        self._labels = labels
+        self._port_guards = port_guards
+        self._host = host
         self.here: Mapping[str, str] = {}
         self._head: dict[str, psutil.Process] = {}
         self._raylets: dict[int, psutil.Process] = {}
@@ -194,7 +200,8 @@ class EmbeddedCluster:
         if cluster is None or any(STARTER in read_command_line(process) for process in list_own_processes(cluster)):
             return  # a previous server already restarts them
         self._raylets = find_raylets(cluster)
-        if lost := self._lost():
+        lost = self._lost()
+        if lost:
             _log.warning("restarting local nodes that ended: %s", lost)
             self._restart = begin_nodes(self._state_dir, cluster, lost)
 
@@ -217,17 +224,21 @@ def stop_cluster(state_dir: Path, keep_snapshots: bool = False) -> bool:
         return False
     keeps = keep_snapshots and _can_pass_on(cluster)
     holders = list_guard_holders(cluster)
-    # On SIGTERM, Ray's processes wait for each other. We need nothing from their shutdown, so we send SIGKILL.
-    while living := list_cluster_processes(cluster.id) - holders:  # repeat: processes may have forked meanwhile
+    # On SIGTERM, Ray's processes wait for each other. We need nothing from their shutdown, so we
+    # send SIGKILL.
+    # Repeat: processes may have forked meanwhile.
+    while living := list_cluster_processes(cluster.id) - holders:
         kill_all(living)
     for record in cluster_tmp_folder(cluster.id).glob("job-*"):
-        if is_own_folder(cluster_tmp_folder(cluster.id)) and is_own_folder(record):  # see ``record_group``
+        # See ``record_group``.
+        if is_own_folder(cluster_tmp_folder(cluster.id)) and is_own_folder(record):
             clean_up_group(record.name, keeps)  # its cgroup
     uids = list_user_folders(cluster_tmp_folder(cluster.id)).values()
     for uid, cgroup in memory_limits.warm_cgroups().items():
         if uid in uids:
             memory_limits.remove_cgroup(cgroup)
-    while living := list_cluster_processes(cluster.id):  # the holders end last, when no job can take the port
+    # The holders end last, when no job can take the port.
+    while living := list_cluster_processes(cluster.id):
         kill_all(living)
     if keeps:
         remove_own(Path(cluster.temp_dir))
@@ -251,9 +262,11 @@ def stop_cluster(state_dir: Path, keep_snapshots: bool = False) -> bool:
 def stop_and_park(state_dir: Path, job_ids: Collection[str] | None, say: Callable[[str], None]) -> None:
     """Like ``stop_cluster``, but the snapshots of these jobs wait in the state folder for the next cluster. None: those of all jobs."""
     stop_cluster(state_dir, keep_snapshots=True)
-    if (cluster := load_cluster(state_dir)) is None:
+    cluster = load_cluster(state_dir)
+    if cluster is None:
         return
-    parking, is_complete = open_parking(state_dir, cluster.id), True
+    parking = open_parking(state_dir, cluster.id)
+    is_complete = True
     for folder in parking.list_in_memory():
         job = name_jobs([folder.key])
         if job_ids is not None and job not in job_ids:
@@ -275,5 +288,6 @@ def open_parking(state_dir: Path, cluster_id: str) -> SnapshotParking:
 
 def _can_pass_on(cluster: ClusterRecord) -> bool:
     """Return whether jobs have left shared memory, and no other user has taken the name of a folder that was cleaned."""
-    shm, tmp = cluster_shm_folder(cluster.id), cluster_tmp_folder(cluster.id)
+    shm = cluster_shm_folder(cluster.id)
+    tmp = cluster_tmp_folder(cluster.id)
     return is_own_folder(shm) and any(shm.glob("job-*")) and (is_own_folder(tmp) or not os.path.lexists(tmp))

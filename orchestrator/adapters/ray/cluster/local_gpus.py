@@ -10,14 +10,17 @@ from collections.abc import Mapping
 
 from keepstep.accelerators.vendors import AMD, NVIDIA
 
-CUDA, HIP, (ROCR,) = NVIDIA.visible, AMD.visible, AMD.also_visible
+CUDA = NVIDIA.visible
+HIP = AMD.visible
+(ROCR,) = AMD.also_visible
 
 
 def usable_gpus(variable: str, env: Mapping[str, str], found: int) -> list[str] | None:
     """Return the GPUs that the cluster may use, as ``variable`` names them. ``found``: how many the driver reports.
 
     None: the machine shows no sign of GPUs, so nodes can only pretend to have some."""
-    names = (HIP, CUDA) if variable == HIP else (variable,)  # AMD's runtime reads NVIDIA's variable too
+    # AMD's runtime reads NVIDIA's variable too.
+    names = (HIP, CUDA) if variable == HIP else (variable,)
     chosen = next((env[name] for name in names if name in env), None)
     if chosen is not None:
         return _parse_gpu_list(chosen)
@@ -51,5 +54,6 @@ def explain_gpu_shortage(usable: list[str] | None, nodes: int, gpus_per_node: in
 
 def gpus_of_node(usable: list[str] | None, number: int, gpus_per_node: int) -> str:
     """Return the list of visible GPUs for a node. ``number`` counts from 1."""
-    first, end = (number - 1) * gpus_per_node, number * gpus_per_node
+    first = (number - 1) * gpus_per_node
+    end = number * gpus_per_node
     return ",".join(map(str, range(first, end)) if usable is None else usable[first:end])

@@ -61,7 +61,8 @@ def main() -> None:
             num_gpus=gpus,
             labels=wanted.get("labels", {}).get(f"local-{number}", {}),
             gcs_address=address,
-            # Ray would pick free names itself, and nodes that start at the same time would pick the same ones.
+            # Ray would pick free names itself, and nodes that start at the same time would pick the
+            # same ones.
             raylet_socket_name=str(names[0]),
             plasma_store_socket_name=str(names[1]),
         )
@@ -89,7 +90,8 @@ def _gpus() -> tuple[str, list[str] | None]:
     variable = HIP if vendor is AMDGPUAcceleratorManager else vendor.get_visible_accelerator_ids_env_var() or CUDA
     usable = usable_gpus(variable, os.environ, vendor.get_current_node_num_accelerators())
     if usable is not None:
-        os.environ[variable] = ",".join(usable)  # Ray refuses to start if only AMD's other variable is set
+        # Ray refuses to start if only AMD's other variable is set.
+        os.environ[variable] = ",".join(usable)
     return variable, usable
 
 

@@ -107,10 +107,12 @@ def run_ray_node(
         if machine.cpus != 0:
             park_snapshots(parking, drain.saved, lambda: time.monotonic() < drain.deadline + PARKING_S, say)
         return
-    if head is not None and _is_away(head):  # a reboot may come while this node waits for its head, and then no drain runs
+    # A reboot may come while this node waits for its head, and then no drain runs.
+    if head is not None and _is_away(head):
         park_snapshots(parking, set(), lambda: stop.is_set() or _is_away(head), say)
     kind, process = ended[0]
-    log = f"; its log is in {node.get_logs_dir_path()}" if machine.temp_dir else ""  # a temporary folder is gone by now
+    # A temporary folder is gone by now.
+    log = f"; its log is in {node.get_logs_dir_path()}" if machine.temp_dir else ""
     raise Unavailable(f"ray: {kind} ended with exit code {process.returncode}{log}")
 
 
@@ -152,7 +154,8 @@ def _start(machine: MachineOptions, temp_dir: str, head: str | None, port: int) 
     except Unavailable:
         raise
     except Exception as error:  # Ray raises plain ones too
-        hint = "" if ray_tls.is_enabled() else ". RAY_AUTH_TOKEN must be the same as on the head"  # with TLS, we have compared it
+        # With TLS, we have compared it.
+        hint = "" if ray_tls.is_enabled() else ". RAY_AUTH_TOKEN must be the same as on the head"
         raise Unavailable(f"ray: this node did not start: {error}{hint}") from error
 
 
@@ -173,6 +176,7 @@ def _folder(chosen: Path | None) -> Iterator[Path]:
     for old in sorted((chosen / "private" / "ray").glob(SESSIONS))[:-1]:
         shutil.rmtree(old, ignore_errors=True)
     for socket in (chosen / "private" / "ray").glob(f"{SESSIONS}/sockets/*"):
-        if not socket.exists():  # a link of an earlier SessionFolder; Ray would choose its name, and fail to bind it
+        # A link of an earlier SessionFolder; Ray would choose its name, and fail to bind it.
+        if not socket.exists():
             socket.unlink(missing_ok=True)
     yield chosen / "private" / "ray"

@@ -29,9 +29,11 @@ from workers.system.processes import AGENT_MARK, list_group_processes, read_vari
 from workers.system.ray_settings import RAYLET_PID
 from workers.system.shutdown_notices import TIMEOUT_S, ShutdownNotices
 
-DRAIN_SECONDS, DEFAULT_S = "KEEPSTEP_DRAIN_SECONDS", 300.0
+DRAIN_SECONDS = "KEEPSTEP_DRAIN_SECONDS"
+DEFAULT_S = 300.0
 POLL_S = 0.5
-CLEANUP_S = 3.0  # for a server to remove the groups that have ended, and for the other nodes to hear of their end
+# For a server to remove the groups that have ended, and for the other nodes to hear of their end.
+CLEANUP_S = 3.0
 SILENT_S = 45.0  # without an answer of the head; by then, Ray has given up on this node
 RANKS_END_S = 3.0  # after their raylet
 ASK_S = 5.0  # between questions whether a copy may go on; an answer may take seconds
@@ -87,7 +89,8 @@ def _has_worker(pid: int) -> bool:
     """Return whether a job's process belongs to a node that still runs. Its mark proves nothing: it may be a leftover, or forged."""
     with suppress(psutil.Error, ValueError, OverflowError):
         agent = psutil.Process(int(read_variable(pid, AGENT_MARK) or ""))
-        named = read_variable(agent.pid, RAYLET_PID)  # the raylet is not an ancestor once the worker template has died
+        # The raylet is not an ancestor once the worker template has died.
+        named = read_variable(agent.pid, RAYLET_PID)
         candidates = [psutil.Process(int(named))] if named else agent.parents()
         return any(one.name() == "raylet" and one.uids().real == os.getuid() and is_running(one) for one in candidates)
     return False
@@ -113,7 +116,9 @@ class NodeDrain:
 
     def __init__(self, node: Any, limit_s: float, say: Callable[[str], None]) -> None:
         self.saved: set[str] = set()
-        self._node, self._limit_s, self._say = node, limit_s, say
+        self._node = node
+        self._limit_s = limit_s
+        self._say = say
         self._heard_at = time.monotonic()
         self.deadline = self._heard_at + limit_s
         self._awaited: set[str] | None = None  # groups; None until the head has answered
@@ -151,7 +156,8 @@ class NodeDrain:
     def _watch(self) -> None:
         from ray.exceptions import RayError
 
-        notices, reservations = ShutdownNotices(self._node.get_gcs_client()), _ReservationCache(self._node)
+        notices = ShutdownNotices(self._node.get_gcs_client())
+        reservations = _ReservationCache(self._node)
         needed_at = time.monotonic()
         while not self._is_over.is_set():
             try:
@@ -184,7 +190,8 @@ class _ReservationCache:
         from ray._raylet import GcsClientOptions  # type: ignore[attr-defined]
 
         self.has_seen_any = False
-        self._node, self._state = node, GlobalState()
+        self._node = node
+        self._state = GlobalState()
         options = GcsClientOptions.create(node.gcs_address, None, allow_cluster_id_nil=True, fetch_cluster_id_if_nil=False)
         self._state._initialize_global_state(options)
         self._groups: dict[str, str] = {}  # by the id of the placement group

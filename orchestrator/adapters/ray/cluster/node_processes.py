@@ -11,11 +11,15 @@ from orchestrator.adapters.ray.cluster import worker_template
 from orchestrator.errors import Unavailable
 from workers.health.admission import check_versions, local_versions, run_check
 
-VERSIONS_KEY, NAMESPACE = b"versions", b"keepstep"  # in the embedded cluster's head, so that a machine can rejoin without the server
-# A raylet starts two Python helpers, for metrics and runtime environments. We need neither, and the raylet exits if they take longer than
-# 15 s to start, which happens on a busy machine. So `cat` replaces them. It ends with the raylet, which holds its standard input.
+# In the embedded cluster's head, so that a machine can rejoin without the server.
+VERSIONS_KEY = b"versions"
+NAMESPACE = b"keepstep"
+# A raylet starts two Python helpers, for metrics and runtime environments. We need neither, and the
+# raylet exits if they take longer than 15 s to start, which happens on a busy machine. So `cat`
+# replaces them. It ends with the raylet, which holds its standard input.
 HELPERS = {
-    "--dashboard_agent_command": "sh -c 'exec cat'",  # the shell ignores the options that the raylet appends
+    # The shell ignores the options that the raylet appends.
+    "--dashboard_agent_command": "sh -c 'exec cat'",
     "--runtime_env_agent_command": "cat",
     "--metrics-agent-port": "-1",
     "--metrics_export_port": "-1",
@@ -61,7 +65,8 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Any:
 
 def _compare_versions(node: Any) -> None:
     """Raise Unavailable if the head has published other versions than ours."""
-    if published := node.get_gcs_client().internal_kv_get(VERSIONS_KEY, NAMESPACE):
+    published = node.get_gcs_client().internal_kv_get(VERSIONS_KEY, NAMESPACE)
+    if published:
         finding = run_check("versions", check_versions, json.loads(published))
         if not finding.ok:
             raise Unavailable(finding.sentence)

@@ -23,8 +23,10 @@ from workers.system.private_files import claim_folder, make_private
 
 CHECK_INTERVAL_S = 1.0
 TRIM_INTERVAL_S = 60.0
-MAX_LOG_BYTES = 16 << 20  # above the size at which Ray rotates; it does not rotate the output of workers
-MAX_DEAD_FILES, MAX_DEAD_BYTES = 400, 64 << 20
+# Above the size at which Ray rotates; it does not rotate the output of workers.
+MAX_LOG_BYTES = 16 << 20
+MAX_DEAD_FILES = 400
+MAX_DEAD_BYTES = 64 << 20
 _WORKER_LOG = re.compile(r"(?:worker-|python-core-|event_).*[-_](\d+)(?:\.\d+)?\.(?:log|out|err)(?:\.\d+)?")
 
 
@@ -50,14 +52,16 @@ class SessionFolder:
     """``private``: the folder above Ray's, which only we can enter. ``session``: Ray's folder for this start."""
 
     def __init__(self, private: Path, session: Path) -> None:
-        self._private, self._session = private, session
+        self._private = private
+        self._session = session
         self._held = HeldFolders()
         self._held.hold(private)
         self._files: dict[Path, int] = {}  # descriptors of sockets and certificates
         self._trimmed_at = time.monotonic()
 
     def tend(self) -> None:
-        with contextlib.suppress(OSError):  # a cleaner is still at work, or Ray has just rotated a log
+        # A cleaner is still at work, or Ray has just rotated a log.
+        with contextlib.suppress(OSError):
             self._repair()
         if time.monotonic() - self._trimmed_at > TRIM_INTERVAL_S:
             self._trimmed_at = time.monotonic()

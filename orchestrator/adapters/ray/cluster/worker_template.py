@@ -22,7 +22,9 @@ import time
 RAY_WORKER = "ray._private.workers.default_worker"
 PRELOAD = "workers.coordinator.preload"
 FORK_S = 30.0  # the template may still import; then a worker starts without it
-_OFFER, _ACCEPT = b"?", b"!"  # so that a late fork does not become a second worker with the same id
+# So that a late fork does not become a second worker with the same id.
+_OFFER = b"?"
+_ACCEPT = b"!"
 _PR_SET_PDEATHSIG = 1
 ModuleStamp = tuple[int, int, int] | None  # of a file; None if it is missing
 
@@ -144,7 +146,8 @@ def _read_words(pid: int | str, name: str) -> list[str]:
 def _stamp_modules(began_ns: int) -> dict[str, ModuleStamp]:
     """A file that has changed since the imports began gets None, so the next request finds the template outdated."""
     paths = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
-    stamps = {path: _stamp(path) for path in (*paths, *sys.path) if path}  # a folder shows new packages
+    # A folder shows new packages.
+    stamps = {path: _stamp(path) for path in (*paths, *sys.path) if path}
     return {path: None if stamp and began_ns <= stamp[2] <= time.time_ns() else stamp for path, stamp in stamps.items()}
 
 

@@ -22,10 +22,12 @@ class CleanupQueue:
     and raises if it failed. Not thread-safe."""
 
     def __init__(self, begin: Callable[[list[str]], Any], result: Callable[[Any], SurvivingPids | None]) -> None:
-        self._begin, self._result = begin, result
+        self._begin = begin
+        self._result = result
         self._waiting: dict[str, None] = {}  # an ordered set
         self._task: tuple[Any, list[str]] | None = None
-        self._finished: dict[str, list[int] | Exception] = {}  # results that no caller has taken yet
+        # Results that no caller has taken yet.
+        self._finished: dict[str, list[int] | Exception] = {}
 
     def request(self, key: str) -> None:
         """Queue a group. A result that came after its caller's timeout is kept for the next call, so a slow node makes progress."""
@@ -62,7 +64,8 @@ class ClusterCleanup:
     """The cleanups of all nodes. ``begin(site, keys)`` and ``result``: see ``CleanupQueue``."""
 
     def __init__(self, begin: Callable[[str, list[str]], Any], result: Callable[[Any], SurvivingPids | None]) -> None:
-        self._begin, self._result = begin, result
+        self._begin = begin
+        self._result = result
         self._nodes: dict[str, CleanupQueue] = {}
         self._lock = threading.Lock()
 
@@ -74,7 +77,8 @@ class ClusterCleanup:
         with self._lock:
             for site in sites:
                 self._node(site).request(key)
-        survivors, late = SurvivingPids(), list(sites)
+        survivors = SurvivingPids()
+        late = list(sites)
         while True:
             with self._lock:
                 results = {site: self._node(site).poll(key) for site in late}

@@ -32,7 +32,9 @@ _EXITED = "ray: the driver process exited; KeepStep is starting a new one"
 PROGRAM = ["-P", "-m", "orchestrator.adapters.ray.driver.program"]
 START_S = 360.0  # to import Ray and connect; a driver that cannot connect reports that sooner
 SILENT_LIMIT_S = 1.0  # for frequent calls while the driver is silent
-STUCK_S = 60.0  # silence after which the driver is replaced; a slow driver at least reports that Ray does not respond
+# Silence after which the driver is replaced; a slow driver at least reports that Ray does not
+# respond.
+STUCK_S = 60.0
 SEND_S = 5  # a working driver accepts messages at once
 MAX_RSS_BYTES = 512 << 20  # a driver grows by about 25 KB with each job
 MIN_LIFE_S = 86_400.0  # before it is replaced for its size, which a large cluster may really need
@@ -55,13 +57,16 @@ class DriverClient:
 
     def __init__(self, cluster: ClusterAddress, log: Path, wake: Callable[[], None], ended: Callable[[], None]) -> None:
         """Start the process and wait until it is connected. Raises Unavailable."""
-        self._wake, self._ended = wake, ended
+        self._wake = wake
+        self._ended = ended
         self._waiting: dict[int, SimpleQueue[tuple[bool, Any]]] = {0: SimpleQueue()}
-        self._numbers, self._send_lock = itertools.count(1), threading.Lock()
+        self._numbers = itertools.count(1)
+        self._send_lock = threading.Lock()
         self._received = 0  # messages
         self._closing = False
         self._started_at = time.monotonic()
-        self._silence = (-1, 0.0)  # messages received before it, monotonic start time; the next message ends the silence
+        # Messages received before it, monotonic start time; the next message ends the silence.
+        self._silence = (-1, 0.0)
         ours, theirs = socket.socketpair()
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_S, 0))
         with theirs, open(log, "ab", opener=private_opener) as output:
@@ -116,7 +121,9 @@ class DriverClient:
             return False
 
     def call(self, request: DriverRequest[Response]) -> Response:
-        number, response, received = next(self._numbers), SimpleQueue[tuple[bool, Any]](), self._received
+        number = next(self._numbers)
+        response = SimpleQueue[tuple[bool, Any]]()
+        received = self._received
         is_silent = self._silent_since is not None
         limit_s = SILENT_LIMIT_S if is_silent and request.is_frequent else request.limit_s
         self._waiting[number] = response

@@ -60,7 +60,8 @@ HEAD_START = 16  # agents that the server creates itself
 CLOSE_S = 15.0
 SWEEP_S = 15.0  # then the call fails; the node continues, and the next call checks again
 KERNEL_S = 30.0  # how long to wait for killed processes that hang in the kernel
-ON_HEAD = {"node:__internal_head__": 0.0001}  # the coordinator must live as long as Ray; Ray ignores a soft node affinity here
+# The coordinator must live as long as Ray; Ray ignores a soft node affinity here.
+ON_HEAD = {"node:__internal_head__": 0.0001}
 _HERE = ThreadPoolExecutor(1, "sweep")
 _GROUP = re.compile(rf"({JOB})\.(\d+)\.")
 
@@ -72,24 +73,34 @@ class RayGroups:
 
     def __init__(self, wake: Callable[[], None], namespace: str, here: bool, warm: WarmPolicy) -> None:
         """``here``: the whole cluster runs on this machine, so orphans can be cleaned up without Ray tasks."""
-        self._wake, self._warm = wake, warm
-        self._reservations: tuple[list[str], float] = [], 0.0  # their names, and until when these serve
+        self._wake = wake
+        self._warm = warm
+        # Their names, and until when these serve.
+        self._reservations: tuple[list[str], float] = [], 0.0
         self._orphans = OrphanFinder(namespace, here)
         begin, result = (_begin_here, _done_here) if here else (_begin_cleanup, _poll_cleanup)
-        self._sweeps = {keep: ClusterCleanup(partial(begin, keep), result) for keep in (False, True)}  # by whether snapshots stay
-        self._placed: dict[str, set[str]] = {}  # group being removed: its nodes, because its placement groups are removed first
-        self._holding: dict[str, set[str]] = {}  # group: the nodes of its copy holders, which have no placement group
-        self._killed: dict[str, float] = {}  # group of which only killed processes are left: monotonic time since then
-        self._answered: dict[tuple[str, int], Any] = {}  # group: its coordinator, if it responded last time
-        self._awaited: dict[tuple[str, int], tuple[Any, int]] = {}  # group: pending call for its next news, number of the last news
+        # By whether snapshots stay.
+        self._sweeps = {keep: ClusterCleanup(partial(begin, keep), result) for keep in (False, True)}
+        # Group being removed: its nodes, because its placement groups are removed first.
+        self._placed: dict[str, set[str]] = {}
+        # Group: the nodes of its copy holders, which have no placement group.
+        self._holding: dict[str, set[str]] = {}
+        # Group of which only killed processes are left: monotonic time since then.
+        self._killed: dict[str, float] = {}
+        # Group: its coordinator, if it responded last time.
+        self._answered: dict[tuple[str, int], Any] = {}
+        # Group: pending call for its next news, number of the last news.
+        self._awaited: dict[tuple[str, int], tuple[Any, int]] = {}
 
     def observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
         return call_with_timeout(lambda: self._observe(keys, fence), REPORT_S + 3.0)
 
     def _observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
-        # Coordinators that responded last time are called directly, which works even while Ray's control service hangs. All others are
-        # looked up with two queries in total, because a busy Ray is too slow for queries per group.
-        answered, self._answered = self._answered, {}
+        # Coordinators that responded last time are called directly, which works even while Ray's
+        # control service hangs. All others are looked up with two queries in total, because a busy
+        # Ray is too slow for queries per group.
+        answered = self._answered
+        self._answered = {}
         exists = self._existing_in_ray() if any(key not in answered for key in keys) else set()
         views: dict[tuple[str, int], GroupView] = {}
         asked: dict[Any, tuple[str, int]] = {}
@@ -163,7 +174,8 @@ class RayGroups:
             max_concurrency=1000,
         ).remote(*split_arguments(spec, secrets, fence))
         pickled = PickledArgument(spec)
-        for node in spec.nodes[:HEAD_START]:  # saves time: the coordinator makes missing agents, but its own process must start first
+        # Saves time: the coordinator makes missing agents, but its own process must start first.
+        for node in spec.nodes[:HEAD_START]:
             with contextlib.suppress(NodeGone):
                 make_agent(pickled, node, secrets)
 
@@ -222,7 +234,8 @@ class RayGroups:
 
         def ask() -> Any:
             try:
-                if (agent := _actor(agent_name(group_key(job_id, attempt), node))) is not None:
+                agent = _actor(agent_name(group_key(job_id, attempt), node))
+                if agent is not None:
                     return ray.get(getattr(agent, method).remote(**arguments), timeout=EXEC_S)
             except ray.exceptions.RayTaskError as error:
                 raise ValueError(str(error.cause)) from None
@@ -259,7 +272,8 @@ class RayGroups:
         coordinator = _coordinator(key)
         places = list_reserved_nodes(key)
         self._placed.setdefault(key, set()).update(place.node_id for place in places)
-        self._holding.setdefault(key, set()).update(_find_copy_holders(key, places))  # first, because ``close`` ends them
+        # First, because ``close`` ends them.
+        self._holding.setdefault(key, set()).update(_find_copy_holders(key, places))
         clean = False
         if coordinator is not None and _has_started(coordinator):
             with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
@@ -344,7 +358,8 @@ def _begin_cleanup(keep_snapshots: bool, site: str, keys: list[str]) -> Any:
     node = list_cleanup_sites().get(site)
     if node is None:
         raise Unavailable(f"node {site} has just left the cluster")
-    return start_on_node(node, clean_up_groups, keys, *([True] if keep_snapshots else []))  # nodes of 0.2 take only the keys
+    # Nodes of 0.2 take only the keys.
+    return start_on_node(node, clean_up_groups, keys, *([True] if keep_snapshots else []))
 
 
 def _poll_cleanup(task: Any) -> dict[str, list[int]] | None:

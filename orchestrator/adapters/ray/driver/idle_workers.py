@@ -40,7 +40,8 @@ def decide_refill(before: RefillState, idle: int, used: frozenset[int], has_job:
     if idle:
         return False, RefillState(None, used)
     due_at = before.due_at
-    if due_at is None or used - before.used:  # the worker that we asked for may have come and been taken between two checks
+    # The worker that we asked for may have come and been taken between two checks.
+    if due_at is None or used - before.used:
         due_at = now + (REFILL_DELAY_S if has_job else 0)
     return now >= due_at, RefillState(now + WORKER_START_S if now >= due_at else due_at, used)
 
@@ -63,7 +64,9 @@ class IdleWorkers:
     may follow at once, so its workers start without delay."""
 
     def __init__(self, leads: Callable[[], bool], activity: threading.Event, job_ends: threading.Event) -> None:
-        self._leads, self._activity, self._job_ends = leads, activity, job_ends
+        self._leads = leads
+        self._activity = activity
+        self._job_ends = job_ends
         self._event_at = time.monotonic()
         self._refills: dict[str, RefillState] = {}  # by node id
         threading.Thread(target=self._run, name="idle-workers", daemon=True).start()
@@ -71,7 +74,8 @@ class IdleWorkers:
     def _run(self) -> None:
         import ray
 
-        import workers.coordinator.preload  # noqa: F401, the driver needs the same for its first job
+        # The driver needs the same for its first job.
+        import workers.coordinator.preload  # noqa: F401
 
         with ThreadPoolExecutor(8, "idle-workers") as pool:
             while True:
@@ -105,7 +109,8 @@ def add_worker(node_id: str, cancelled: threading.Event) -> None:
     import ray
 
     node = next((node for node in ray.nodes() if node["NodeID"] == node_id), None)
-    known, deadline = RefillState(due_at=0.0), time.monotonic() + WORKER_START_S
+    known = RefillState(due_at=0.0)
+    deadline = time.monotonic() + WORKER_START_S
     while node and known.due_at is not None and time.monotonic() < deadline and not cancelled.wait(ADDING_CHECK_S):
         known = _refill_node(node, known, reserved=1)
 
@@ -127,7 +132,8 @@ def _refill_node(node: dict[str, Any], known: RefillState, reserved: int = 0, at
             workers = raylet.GetNodeStats(GetNodeStatsRequest(), timeout=CALL_S).core_workers_stats
             ours = [one for one in workers if one.worker_type == WORKER and one.job_id == job]
             used, has_job = frozenset(one.pid for one in ours if one.num_executed_tasks), any(one.used_resources for one in ours)
-            if (idle := len(ours) - len(used) - reserved) < 0:
+            idle = len(ours) - len(used) - reserved
+            if idle < 0:
                 return known
             start, known = decide_refill(known, idle, used, has_job and not at_once, time.monotonic())
             if start:

@@ -90,7 +90,8 @@ def report_machine(workers: Sequence[MonitoredNode]) -> HealthReport | None:
     merged = machine_reports.merge_reports(reports)
     since = workers[-1].listed_at  # a dead predecessor has not answered since
     if len({load_monitor_state(report.memory).real.boot_id for report in reports.values() if report.at > since and report.settled}) > 1:
-        message, remedy = "Different machines have this name, so they share cordons and faults", "Give each its own host name or --name."
+        message = "Different machines have this name, so they share cordons and faults"
+        remedy = "Give each its own host name or --name."
         merged = replace(merged, conditions=(*merged.conditions, make_warning(NAME_SHARED, message, since, remedy)))
     return replace(merged, settled=merged.settled and len(reports) == len(workers))
 
@@ -107,8 +108,10 @@ class RayMonitors:
     ``listing`` returns ``RayNodes.listing``, which each reconciler pass renews. ``activity``: see IdleWorkers."""
 
     def __init__(self, listing: Callable[[], RayNodeListing], activity: threading.Event, here: bool, warm: WarmPolicy) -> None:
-        self._listing, self._activity = listing, activity
-        self._here, self._warm = here, warm
+        self._listing = listing
+        self._activity = activity
+        self._here = here
+        self._warm = warm
         self._wanted: MonitorSettings | None = None
         self._nodes: dict[str, MonitoredNode] = {}  # by id, oldest first; replaced, never changed
         self._machines: dict[str, list[MonitoredNode]] = {}  # the same by name
@@ -141,7 +144,8 @@ class RayMonitors:
             return (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
 
     def _check_worker(self, node: MonitoredNode, actor: Any, level: CheckLevel) -> tuple[CheckResult, ...]:
-        workers = [worker for worker in self._machines.get(node.name, ()) if worker.gpus]  # they may see each other's GPUs
+        # They may see each other's GPUs.
+        workers = [worker for worker in self._machines.get(node.name, ()) if worker.gpus]
         use_gpus = bool(node.gpus) and all(map(_gpus_are_free, workers))
         try:
             (results,) = _get([actor.check.remote(level, use_gpus)], checks_timeout_s(self._config))
@@ -223,7 +227,8 @@ class RayMonitors:
         common_s = common_offset([node.clock_offset_s for node in nodes if node.clock_offset_s is not None])
         for node in nodes:
             self._mark_if_silent(node, wanted, now)
-            actor, asked_at = node.actor, node.asked_at
+            actor = node.actor
+            asked_at = node.asked_at
             if node.error is not None or (asked_at is not None and now - asked_at > SILENT_S):
                 _log.warning("replacing the monitor of node %s: %s", node.name, node.error or "it does not answer")
                 self._end(node)
@@ -235,7 +240,8 @@ class RayMonitors:
         living = {node_id: node for node_id, node in self._nodes.items() if node_id in listed}
         for node_id in sorted(listed.keys() - living.keys()):
             raw = listed[node_id]
-            name, resources = name_of_raylet(raw), raw["Resources"]
+            name = name_of_raylet(raw)
+            resources = raw["Resources"]
             if "CPU" in resources or (name == HEAD and not self._here):
                 living[node_id] = MonitoredNode(
                     name, node_id, raw["NodeManagerAddress"], resources.get("GPU", 0), start_at, "CPU" in resources
@@ -253,13 +259,15 @@ class RayMonitors:
                 for heir in machines.get(gone.name, ()):
                     self._end(heir)  # its next monitor starts from this report
                     heir.report = pass_on_faults(gone.report, heir.report or gone.report, self._config.rules)
-        self._nodes, self._machines = nodes, machines
+        self._nodes = nodes
+        self._machines = machines
 
     def _start(self, node: MonitoredNode, wanted: MonitorSettings) -> None:
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
         there = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
-        warm = self._warm if node.runs_jobs else None  # a head must not end the launchers that its local nodes share
+        # A head must not end the launchers that its local nodes share.
+        warm = self._warm if node.runs_jobs else None
         memory = _memory(node, wanted)
         if node.report is None and any(sibling.gpus != node.gpus for sibling in self._machines[node.name]):
             memory = machine_reports.forget_inventory(memory)
@@ -267,7 +275,8 @@ class RayMonitors:
         self._activity.set()
 
     def _poll(self, node: MonitoredNode, actor: Any, wanted: MonitorSettings, common_s: float) -> None:
-        now, sent_at = time.monotonic(), time.time()
+        now = time.monotonic()
+        sent_at = time.time()
         node.asked_at, node.next_poll_at, node.silent_since = now, now + wanted.config.poll_seconds, node.silent_since or now
         offset_s = None if node.clock_offset_s is None else min(node.clock_offset_s, node.clock_offset_s - common_s, key=abs)
         call = actor.poll.remote(sent_at, offset_s, wanted.recordings.get(node.name))
@@ -277,16 +286,20 @@ class RayMonitors:
         """Runs in a thread of Ray, so it must not call Ray."""
         if node.actor is not actor:
             return
-        if (error := call.exception()) is not None:
+        error = call.exception()
+        if error is not None:
             node.error = str(error)
             return
         self._accept(node, actor, call.result())
         node.clock_offset_s = min_clock_offset(sent_at, call.result().node_time, time.time())
-        node.failures, node.silent_since, node.asked_at = 0, None, None
+        node.failures = 0
+        node.silent_since = None
+        node.asked_at = None
 
     def _accept(self, node: MonitoredNode, actor: Any, new: Answer) -> None:
         with self._lock:
-            if node.actor is actor and new.number > node.number:  # an earlier poll must not undo a clear
+            # An earlier poll must not undo a clear.
+            if node.actor is actor and new.number > node.number:
                 node.number, node.report = new.number, new.report
 
     def _end(self, node: MonitoredNode) -> None:
@@ -297,7 +310,9 @@ class RayMonitors:
         with self._lock:
             node.start_at = time.monotonic() + RESTART_DELAYS_S[min(node.failures, len(RESTART_DELAYS_S) - 1)]
             node.actor, node.number, node.failures = None, -1, node.failures + 1
-            node.asked_at, node.next_poll_at, node.error = None, 0.0, None
+            node.asked_at = None
+            node.next_poll_at = 0.0
+            node.error = None
         if actor is not None:
             ray.kill(actor)
 

@@ -38,7 +38,8 @@ class RayNodes:
 
     def __init__(self, clock: WallClock, here: bool) -> None:
         """``here``: the cluster is embedded, so it has this server's version."""
-        self._clock, self._here = clock, here
+        self._clock = clock
+        self._here = here
         self._lost_at: dict[str, float] = {}
         self._head_version = HeadVersion()
         self.listing: tuple[float, list[dict[str, Any]]] = 0.0, []
@@ -124,7 +125,8 @@ class HeadVersion:
         with self._lock:
             wait_s = FIRST_WAIT_S if self._asked_at is None else 0.0
             if self._call is None and (self._schema or 0) < SCHEMA and (wait_s or time.monotonic() - (self._asked_at or 0.0) > AGAIN_S):
-                self._call, self._asked_at = _ask(head_id), time.monotonic()
+                self._call = _ask(head_id)
+                self._asked_at = time.monotonic()
             if self._call is not None and ray.wait([self._call], timeout=wait_s)[0]:
                 with contextlib.suppress(ray.exceptions.RayError):
                     self._schema = ray.get(self._call)

@@ -13,7 +13,8 @@ from workers.system.background import start_thread
 from workers.system.node_tasks import list_cleanup_sites, start_on_node
 from workers.system.processes import leftover_groups
 
-FIRST_SEARCH_S = 15.0  # after a node joins; gives agents of ended groups time to clean up themselves
+# After a node joins; gives agents of ended groups time to clean up themselves.
+FIRST_SEARCH_S = 15.0
 SEARCH_INTERVAL_S = 600.0
 NODE_CHECK_INTERVAL_S = 5.0
 
@@ -24,7 +25,8 @@ class OrphanFinder:
     ``here``: the whole cluster runs on this machine. Then a thread searches, because the Ray worker of a task would stay for good."""
 
     def __init__(self, owner: str, here: bool) -> None:
-        self._owner, self._here = owner, here
+        self._owner = owner
+        self._here = here
         self._found: set[str] = set()
         self._due: dict[str, float] = {}  # cleanup site: monotonic time of its next search
         self._searches: list[Future[set[str]]] = []
@@ -48,7 +50,8 @@ class OrphanFinder:
         self._found.discard(key)
 
     def _start_searches(self) -> None:
-        now, nodes = time.monotonic(), list_cleanup_sites()
+        now = time.monotonic()
+        nodes = list_cleanup_sites()
         self._due = {site: self._due.get(site, now + FIRST_SEARCH_S) for site in nodes}
         for site, node in nodes.items():
             if self._due[site] <= now:

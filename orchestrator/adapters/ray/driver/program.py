@@ -35,7 +35,8 @@ class _ResponseSender:
     """Sends responses to the server, one at a time."""
 
     def __init__(self, server: Connection) -> None:
-        self._server, self._lock = server, threading.Lock()
+        self._server = server
+        self._lock = threading.Lock()
 
     def send(self, number: int, succeeded: bool, value: object) -> None:
         with self._lock:
@@ -94,7 +95,8 @@ def _nodes(nodes: NodeBackend) -> tuple[Node, ...]:
     """Return the nodes. Ends this process if the node through which it connected has left: Ray would silently ignore its tasks."""
     import ray
 
-    seen, own_node = nodes.nodes(), ray.get_runtime_context().get_node_id()
+    seen = nodes.nodes()
+    own_node = ray.get_runtime_context().get_node_id()
     if all(node.id != own_node or node.state is NodeState.UNREACHABLE for node in seen):
         _log.warning("this machine's node left the Ray cluster; this driver exits, and the server starts a new one")
         os._exit(1)
@@ -105,7 +107,8 @@ def _respond(responses: _ResponseSender, number: int, request: DriverRequest[Any
     try:
         succeeded, value = True, request.run(adapters)
     except Exception as error:
-        succeeded, value = False, error
+        succeeded = False
+        value = error
         if session.is_other_cluster(error):
             _log.warning("another Ray cluster now uses this address; this driver exits, and the server starts a new one: %s", error)
             os._exit(1)

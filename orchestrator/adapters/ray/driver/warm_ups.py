@@ -33,7 +33,8 @@ class RayWarmUps:
     """Implements orchestrator.ports.WarmUpBackend. ``owner``: the installation. ``warm``: the frameworks that nodes may keep imported."""
 
     def __init__(self, owner: str, warm: tuple[str, ...]) -> None:
-        self._owner, self._warm = owner, warm
+        self._owner = owner
+        self._warm = warm
         self._over: dict[str, threading.Event] = {}  # by node id
         self._ended_at: dict[str, float] = {}  # by the name of the group; monotonic
 
@@ -67,7 +68,8 @@ class RayWarmUps:
             ray.kill(actor)
 
     def end_warm_up(self, node_id: str) -> None:
-        if (over := self._over.get(node_id)) is not None:
+        over = self._over.get(node_id)
+        if over is not None:
             over.set()
 
     def list_groups(self) -> set[str]:

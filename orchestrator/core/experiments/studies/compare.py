@@ -41,7 +41,8 @@ from orchestrator.core.spec.value_types import STORED
 
 NOISE = 0.05  # smaller differences never count
 LETTERS = "abcdefgh"
-KILL_AFTER, KILL_STEPS = 10, 20
+KILL_AFTER = 10
+KILL_STEPS = 20
 
 
 @dataclass(frozen=True)
@@ -71,7 +72,8 @@ def build_compared_specs(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
 
 def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     """The jobs take turns, so that a busy hour does not hit only one. Each repeat has another seed."""
-    jobs, specs = build_compared_specs(spec, study), dict[str, JobSpec]()
+    jobs = build_compared_specs(spec, study)
+    specs = dict[str, JobSpec]()
     for repeat in range(study.repeats):
         seed = (study.seed + repeat) % 2**32
         specs |= {f"{key}{repeat + 1}": trial_spec(job, study, f"{key}{repeat + 1}", seed=seed) for key, job in jobs.items()}
@@ -144,7 +146,8 @@ def _add_trial(job: ComparedJob, trial: TrialResult, study: Study) -> ComparedJo
                 trial.failure or f"{trial.job.name} reported no metric {study.metric!r}. It has: {', '.join(trial.job.metrics) or 'none'}."
             )
         distances.append(equal_work.measure_distance(trial, study.metric, study.until))
-        if distances[-1].has_reached and trial.job.state is JobState.CANCELLED:  # release 0.2 did not mark these trials
+        # Release 0.2 did not mark these trials.
+        if distances[-1].has_reached and trial.job.state is JobState.CANCELLED:
             trial = replace(trial, job=replace(trial.job, stop_at=trial.curve[-1].step))
     measure_timing(trial)
     return ComparedJob(job.name, job.spec, [*job.runs, trial], distances)

@@ -28,17 +28,22 @@ from keepstep.verification.comparison import DIFFERS, DIFFERS_ALONE, measure_dis
 
 TrialStates = dict[tuple[int, int], StateFingerprints]  # by (step, rank)
 
-# "flos" is the Trainer's estimate of its operations. With ZeRO 3, that counts whichever parameters happen to be gathered.
+# "flos" is the Trainer's estimate of its operations. With ZeRO 3, that counts whichever parameters
+# happen to be gathered.
 _CLOCK_WORDS = "times?|runtime|timestamp|elapsed|duration|latency|throughput|speed|seconds?|secs?|ms|dt|[fit]ps|mfu|flos"
 CLOCK = re.compile(rf"(?<![a-z])({_CLOCK_WORDS})(?![a-z])|_s$|^metrics/.*/s$", re.IGNORECASE)
 # These matter only if training reads them, and then something else differs too.
 INDIRECT = re.compile(
     r"random/|data_position/(marks|own)/"  # random state
     r"|trainer/metrics/|trainer/callbacks/.*/current_score$"  # Lightning's copies of logged values
-    r"|attached/(location|settings|prefetching|interval)|trainer/(location|folders)/"  # KeepStep's notes on how this process began
+    # KeepStep's notes on how this process began.
+    r"|attached/(location|settings|prefetching|interval)|trainer/(location|folders)/"
 )
 NEARBY = 5  # steps before and after a step that show what is usual there
-SOON, SOON_FACTOR, LATER_FACTOR = 10, 5.0, 50.0  # allowed multiples of the noise, within SOON steps of a restart and later: noise grows
+# Allowed multiples of the noise, within SOON steps of a restart and later: noise grows.
+SOON = 10
+SOON_FACTOR = 5.0
+LATER_FACTOR = 50.0
 JUMP = 4.0  # a value that is off by this many usual steps did not just follow another one
 MAX_SERIES = 200_000  # paths, added up over the ranks
 
@@ -80,7 +85,10 @@ class _FingerprintSeries:
     """One entry of one rank, over the steps that all runs have."""
 
     def __init__(self, runs: ComparedRuns, rank: int, entry: FingerprintKey, steps: Sequence[int]) -> None:
-        self.rank, self.entry, self.steps, self._resumed = rank, entry, steps, runs.resumed
+        self.rank = rank
+        self.entry = entry
+        self.steps = steps
+        self._resumed = runs.resumed
         self.expected, self.repeated, self.found = (
             {step: states[step, rank].get(entry) for step in steps} for states in (runs.undisturbed, runs.repeated, runs.disturbed)
         )
@@ -116,7 +124,8 @@ class _FingerprintSeries:
 
     def jumps(self, step: int) -> float:
         """Return the deviation in usual steps. A value that only follows another one deviates by about one."""
-        deviation, usual = self.deviation(step), self.usual_move(step)
+        deviation = self.deviation(step)
+        usual = self.usual_move(step)
         return deviation / usual if usual else math.inf if deviation else 0.0
 
     def leaves_noise_at(self) -> int | None:
@@ -200,7 +209,8 @@ def _suspicion(series: _FingerprintSeries, step: int) -> tuple[int, float]:
     if series.entry.kind is FingerprintKind.METRIC:
         return (1, jumps) if series.is_loss else (0, -1.0)
     if series.entry.kind is FingerprintKind.DISCRETE:
-        return 3, float(series.at(step).expected is not None)  # a single number, rather than an array of counts
+        # A single number, rather than an array of counts.
+        return 3, float(series.at(step).expected is not None)
     return (4 if jumps > JUMP else 0), jumps
 
 

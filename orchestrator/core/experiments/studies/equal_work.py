@@ -129,4 +129,5 @@ def match_progress(jobs: Mapping[str, ComparedJob], length: RunLength, study: St
 
 
 def _window_size(curve: TrialCurve) -> int:
-    return WINDOW if len(curve) > 1 and curve[1].step - curve[0].step < WINDOW else 1  # rare values are means already
+    # Rare values are means already.
+    return WINDOW if len(curve) > 1 and curve[1].step - curve[0].step < WINDOW else 1

@@ -58,7 +58,8 @@ def estimate_run(
     undisturbed = [timed.seconds_for(count) for timed, count in zip(timings, steps, strict=True)]
 
     unsaved_s = _unsaved_seconds(spec, runs, killed, between_s)
-    repeated_s = min(unsaved_s, median(undisturbed)) / 2  # on average, a failure comes halfway between two saves
+    # On average, a failure comes halfway between two saves.
+    repeated_s = min(unsaved_s, median(undisturbed)) / 2
     failures = median(undisturbed) / between_s
     lost_s = failures * (median(timed.start_s for timed in timings) + repeated_s)
     seconds = [each + lost_s for each in undisturbed]

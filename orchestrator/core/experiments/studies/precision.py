@@ -18,7 +18,8 @@ from orchestrator.core.spec.job_spec import JobSpec
 
 WINDOW = 10  # values per mean, because single steps are noisy
 FLOOR = 0.1  # of the first mean: near zero, any difference would be large in relative terms
-ROWS, POINTS = 10, 200
+ROWS = 10
+POINTS = 200
 
 ValuesByStep = Mapping[int, float]  # by step
 PrecisionVerdict = Literal["agree", "differ", "unknown"]
@@ -54,9 +55,11 @@ def conclude_study(trials: StudyContext) -> Findings:
     study = trials.study
     result = compare_curves(_curve(trials.run("fp32"), study.metric), _curve(trials.run("mixed"), study.metric), study.tolerance)
     data = asdict(result) | {"metric": study.metric, "tolerance": study.tolerance}
-    if not (windows := result.windows):
+    windows = result.windows
+    if not windows:
         return build_findings(result.verdict, result.message, data=data)
-    every, always = math.ceil(len(windows) / ROWS), (windows[-1], max(windows, key=lambda window: window.difference or 0.0))
+    every = math.ceil(len(windows) / ROWS)
+    always = (windows[-1], max(windows, key=lambda window: window.difference or 0.0))
     shown = [one for number, one in enumerate(windows, 1) if number % every == 0 or one in always or one.first_step == result.parts_at]
     rows = [[f"{one.first_step}-{one.last_step}", one.fp32, one.mixed, percent(one.difference)] for one in shown]
     drawn = windows[:: 1 + len(windows) // POINTS]
@@ -79,7 +82,8 @@ def _curve(trial: TrialResult, metric: str) -> ValuesByStep:
         known = ", ".join([*trial.job.metrics][:10])
         remedy = f"Set --metric to one that it has: {known}." if known else "Pass it to `run.step`."
         raise UnusableTrialError(f"{trial.job.name} reported no metric {metric!r}. {remedy}")
-    if event := next((event for event in trial.events if event.reason == EventReason.FP32_NOT_FORCED), None):
+    event = next((event for event in trial.events if event.reason == EventReason.FP32_NOT_FORCED), None)
+    if event:
         raise UnusableTrialError(f"{mark_source(event.message, event.source)}.")
     return {point.step: math.nan if point.value is None else point.value for point in trial.curve}
 
@@ -89,7 +93,8 @@ def compare_curves(fp32: ValuesByStep, mixed: ValuesByStep, tolerance: float) ->
     steps = sorted(fp32.keys() & mixed.keys())
     if not steps:
         return CurveComparison("unknown", "The two runs reported this metric at different steps. Pass it to every `run.step`.")
-    if broken := [step for step in steps if not math.isfinite(fp32[step])]:
+    broken = [step for step in steps if not math.isfinite(fp32[step])]
+    if broken:
         return CurveComparison(
             "unknown", f"Even the fp32 run is NaN or infinite at step {broken[0]}. Check the learning rate and the data."
         )
@@ -105,7 +110,8 @@ def compare_curves(fp32: ValuesByStep, mixed: ValuesByStep, tolerance: float) ->
             "agree", f"The curves agree within {limit} up to step {steps[-1]}. The largest difference is {largest}.", windows
         )
     first = outside[0]
-    if broken := [step for step in steps if not math.isfinite(mixed[step])]:
+    broken = [step for step in steps if not math.isfinite(mixed[step])]
+    if broken:
         advice = f"The mixed run is NaN or infinite at step {broken[0]}. Use bfloat16, or compute the loss in float32."
     elif outside[-1] is windows[-1]:
         advice = f"They end {percent(windows[-1].difference)} apart. Keep the weights in float32. With float16, use a gradient scaler."

@@ -39,8 +39,11 @@ from orchestrator.core.spec.experiments import Study
 from orchestrator.core.spec.job_spec import JobSpec
 
 PreflightVerdict = Literal["ok", "warning", "problem", "unknown"]
-WARN, CRITICAL = THRESHOLDS[BottleneckKind.DATA], 0.2  # shares of a step
-MANY_FILES, SMALL_BYTES = 10_000, 1_000_000
+# Shares of a step.
+WARN = THRESHOLDS[BottleneckKind.DATA]
+CRITICAL = 0.2
+MANY_FILES = 10_000
+SMALL_BYTES = 1_000_000
 SLOTS = 3  # snapshots that a rank keeps in shared memory
 RESUME_STEPS = 40
 HEADROOM = 0.25  # of a limit above the range; about the largest error in docs/benchmarks.md
@@ -142,13 +145,16 @@ def _check(name: str, verdict: PreflightVerdict, figure: str, remedy: str, value
 
 def _exchange_s(spec: JobSpec, trial: TrialResult, probe: PreflightProbe) -> float | None:
     """Return the time of one ring all-reduce of the gradients, without the latency."""
-    gradients, speed, ranks = trial.facts.gradient_bytes, probe.bus_bytes_per_second, spec.resources.world_size
+    gradients = trial.facts.gradient_bytes
+    speed = probe.bus_bytes_per_second
+    ranks = spec.resources.world_size
     return gradients * 2 * (ranks - 1) / ranks / speed if gradients and speed else None
 
 
 def _bottleneck(spec: JobSpec, trial: TrialResult, timed: TrialTiming, probe: PreflightProbe) -> BottleneckVerdict:
     """If another rank is late in each step, the wait looks like communication. Only the probe can tell them apart."""
-    found, needed_s = find_bottleneck(trial.attempt, spec), _exchange_s(spec, trial, probe)
+    found = find_bottleneck(trial.attempt, spec)
+    needed_s = _exchange_s(spec, trial, probe)
     if found.kind is not BottleneckKind.COMMUNICATION or needed_s is None or timed.parts.compute < timed.parts.communication:
         return found
     if needed_s + (probe.latency_seconds or 0.0) >= timed.parts.communication / 4:
@@ -158,7 +164,8 @@ def _bottleneck(spec: JobSpec, trial: TrialResult, timed: TrialTiming, probe: Pr
 
 
 def _check_data(spec: JobSpec, timed: TrialTiming) -> PreflightCheck:
-    if (wait := timed.data_wait) is None:
+    wait = timed.data_wait
+    if wait is None:
         return PreflightCheck("data loading", "unknown", "KeepStep cannot see the script wait for data.", select_advice(spec).measure_data)
     return _check(
         "data loading", _grade_value(wait), f"Waiting for data takes {share(wait)} of each step.", select_advice(spec).faster_data, wait
@@ -220,7 +227,8 @@ def _check_waiting(trial: TrialResult, wait: float) -> PreflightCheck:
 def _check_latency(spec: JobSpec, timed: TrialTiming, probe: PreflightProbe) -> PreflightCheck:
     if spec.resources.world_size == 1:
         return PreflightCheck("latency", "ok", "One rank exchanges nothing.")
-    if (seconds := probe.latency_seconds) is None:
+    seconds = probe.latency_seconds
+    if seconds is None:
         return PreflightCheck("latency", "unknown", "The latency was not measured.", NO_PROBE)
     figure = f"The smallest exchange takes {duration(seconds)}, which is {share(seconds / timed.step_s)} of a step."
     remedy = "Keep the nodes close with resources.same_label, or do more work per step."
@@ -275,9 +283,12 @@ def _check_precision(trials: StudyContext) -> PreflightCheck:
 
 def _check_memory(spec: JobSpec, trial: TrialResult, probe: PreflightProbe) -> PreflightCheck:
     """Ranks of a node share what is equal on all, so only a sharded state needs the upper figure."""
-    name, state, free = "memory for snapshots", trial.facts.state_bytes, probe.shared_memory_free_bytes
+    name = "memory for snapshots"
+    state = trial.facts.state_bytes
+    free = probe.shared_memory_free_bytes
     remedy = "Enlarge /dev/shm on the nodes, or shard the state over more nodes."
-    if degraded := next((event for event in trial.events if event.reason == EventReason.SNAPSHOTS_DEGRADED), None):
+    degraded = next((event for event in trial.events if event.reason == EventReason.SNAPSHOTS_DEGRADED), None)
+    if degraded:
         return PreflightCheck(name, "problem", f"{mark_source(degraded.message, degraded.source).rstrip('.')}.", remedy)
     if state is None or free is None:
         return PreflightCheck(

@@ -96,16 +96,20 @@ def conclude_study(trials: StudyContext) -> Findings:
 
 def _answer(trials: StudyContext) -> ResumeStudyResult:
     """The first trial shows how long the script trains. The third shows how much of a difference is noise."""
-    if isinstance(undisturbed := _outcome(trials.run("undisturbed")), ResumeStudyResult):
+    undisturbed = _outcome(trials.run("undisturbed"))
+    if isinstance(undisturbed, ResumeStudyResult):
         return undisturbed
-    if answer := judge_undisturbed(undisturbed):
+    answer = judge_undisturbed(undisturbed)
+    if answer:
         return answer
+    disturbed = _outcome(trials.run("disturbed", pauses=choose_pause_steps(len(undisturbed.steps), epoch_ends(undisturbed))))
     if isinstance(
-        disturbed := _outcome(trials.run("disturbed", pauses=choose_pause_steps(len(undisturbed.steps), epoch_ends(undisturbed)))),
+        disturbed,
         ResumeStudyResult,
     ):
         return disturbed
-    if (answer := judge_traces(undisturbed, disturbed)).verdict == "exact":
+    answer = judge_traces(undisturbed, disturbed)
+    if answer.verdict == "exact":
         return answer
     repeated = _outcome(trials.run("repeated"))
     return repeated if isinstance(repeated, ResumeStudyResult) else judge_traces(undisturbed, disturbed, repeated)
@@ -113,9 +117,11 @@ def _answer(trials: StudyContext) -> ResumeStudyResult:
 
 def _outcome(trial: TrialResult) -> TrialTrace | ResumeStudyResult:
     """Return what an ended trial recorded, or the answer if it is of no use."""
-    job, said = trial.job, job_warnings.deduplicate_warnings([event for event in trial.events if event.reason in WARNINGS])
+    job = trial.job
+    said = job_warnings.deduplicate_warnings([event for event in trial.events if event.reason in WARNINGS])
     warnings = [TrialWarning(event.reason, event.message) for event in said]
-    if (problem := trial.failure) is None:
+    problem = trial.failure
+    if problem is None:
         if trial.logs_truncated:
             raise FingerprintLimitError
         return read_trace(trial.logs, warnings, [event.reason for event in trial.events])
@@ -163,7 +169,8 @@ def choose_pause_steps(steps: int, ends: Sequence[int] = ()) -> tuple[int, int]:
 def judge_undisturbed(undisturbed: TrialTrace) -> ResumeStudyResult | None:
     """Return the answer if the undisturbed trial shows that a disturbed one is pointless."""
     steps = undisturbed.steps
-    if problem := _gap(undisturbed):
+    problem = _gap(undisturbed)
+    if problem:
         return ResumeStudyResult("unknown", problem, warnings=undisturbed.warnings)
     if all(entry.kind is FingerprintKind.METRIC for state in undisturbed.states.values() for entry in state):
         text = "The script never calls `run.restore`, so a restart begins from the start. Pass it your model, optimizer and data."
@@ -187,7 +194,8 @@ def _gap(trace: TrialTrace) -> str | None:
 def judge_traces(undisturbed: TrialTrace, disturbed: TrialTrace, repeated: TrialTrace | None = None) -> ResumeStudyResult:
     """Compare the trials. Without ``repeated``, a second undisturbed trial, only the verdict "exact" is final."""
     warnings = tuple(dict.fromkeys((*undisturbed.warnings, *disturbed.warnings)))
-    if problem := _gap(disturbed) or (repeated and _gap(repeated)):
+    problem = _gap(disturbed) or (repeated and _gap(repeated))
+    if problem:
         return ResumeStudyResult("unknown", problem, warnings=warnings)
     found = find_differences(
         ComparedRuns(undisturbed.states, (repeated or undisturbed).states, disturbed.states, sorted(disturbed.resumed))
@@ -222,7 +230,8 @@ def _blame(differences: Sequence[StateDifference], disturbed: TrialTrace) -> Res
 
 
 def _other_length(undisturbed: TrialTrace, disturbed: TrialTrace, repeated: TrialTrace) -> ResumeStudyResult | None:
-    expected, found = undisturbed.steps[-1], disturbed.steps[-1]
+    expected = undisturbed.steps[-1]
+    found = disturbed.steps[-1]
     if found != expected == repeated.steps[-1]:
         text = f"After the restarts, training went on to step {found}, but it should end at step {expected}."
         return ResumeStudyResult(
@@ -250,7 +259,8 @@ def _check_resumed(disturbed: TrialTrace) -> ResumeStudyResult | None:
 def _lost_state(disturbed: TrialTrace) -> ResumeStudyResult | None:
     """Trust a warning that state is lost: it may be used only after training, like averaged weights, or noise may hide its effect."""
     lost = [each.message for each in disturbed.warnings if each.reason == EventReason.STATE_NOT_SAVED]
-    if certain := [text for text in lost if not any(words in text for words in ONLY_A_RISK)]:
+    certain = [text for text in lost if not any(words in text for words in ONLY_A_RISK)]
+    if certain:
         return ResumeStudyResult("differs", f"A restart loses state that the trials cannot compare. {mark_source(certain[0]).rstrip('.')}.")
     return None
 

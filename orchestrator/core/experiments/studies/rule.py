@@ -74,7 +74,8 @@ def finish_study(found: Findings, moves: ExperimentDecision) -> None:
 def _steer_trial(trial: TrialResult, study: Study, moves: ExperimentDecision, now: float) -> None:
     """Kill a rank at the first pause of a trial. At the second one, suspend and resume it. Stop it once it can show no more."""
     job = trial.job
-    if job.turn.retry_at is not None and job.desired is DesiredJobState.RUN:  # a probe; other trials fail instead of waiting
+    # A probe; other trials fail instead of waiting.
+    if job.turn.retry_at is not None and job.desired is DesiredJobState.RUN:
         moves.requests[job.id] = DesiredJobState.CANCEL
     if job.spec.trial is None or job.desired is DesiredJobState.CANCEL:
         return
@@ -83,7 +84,8 @@ def _steer_trial(trial: TrialResult, study: Study, moves: ExperimentDecision, no
     if is_silent:
         moves.requests[job.id] = DesiredJobState.CANCEL
     elif not pauses and study.until is not None and find_target_index(trial.curve, study.metric, study.until):
-        moves.promotions[job.id] = trial.curve[-1].step  # saved before the request, so that the trial ends as a success
+        # Saved before the request, so that the trial ends as a success.
+        moves.promotions[job.id] = trial.curve[-1].step
         moves.requests[job.id] = DesiredJobState.CANCEL
     elif job.state is JobState.SUSPENDED and job.desired is DesiredJobState.SUSPEND and len(pauses) > 1:
         moves.requests[job.id] = DesiredJobState.RUN

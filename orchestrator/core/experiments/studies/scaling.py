@@ -32,7 +32,9 @@ from orchestrator.core.spec.changes import with_changes
 from orchestrator.core.spec.experiments import Study
 from orchestrator.core.spec.job_spec import JobSpec
 
-WORTH, POOR = 0.7, 0.5  # efficiencies
+# Efficiencies.
+WORTH = 0.7
+POOR = 0.5
 CAUSES = {
     "communication": "Use a faster network or a larger batch per rank, or accumulate gradients",
     "data": "The nodes share too slow a source: copy the data to local disks, or load it with more workers",
@@ -108,11 +110,14 @@ def conclude_study(trials: StudyContext) -> Findings:
 
 def _run(trials: StudyContext) -> tuple[dict[int, list[TrialResult]], list[str]]:
     """Return the trials by size, and why sizes are missing. A size that fails once, for example for lack of memory, does not run again."""
-    by_nodes, failed = dict[int, list[TrialResult]](), dict[int, str]()
+    by_nodes = dict[int, list[TrialResult]]()
+    failed = dict[int, str]()
     for name, spec in trials.planned.items():
-        if (nodes := spec.resources.nodes) not in failed:
+        nodes = spec.resources.nodes
+        if nodes not in failed:
             try:
-                measure_timing(trial := trials.run(name))
+                trial = trials.run(name)
+                measure_timing(trial)
                 by_nodes.setdefault(nodes, []).append(trial)
             except UnusableTrialError as error:
                 failed[nodes] = f"With {format_quantity(nodes, 'node')}: {error}"
@@ -173,7 +178,8 @@ def _advice(row: dict[str, Any], base: dict[str, Any], currency: str | None) -> 
 
 
 def _note_poor_efficiency(rows: Sequence[dict[str, Any]]) -> list[str]:
-    if (row := next((row for row in rows if row["cause"]), None)) is None:
+    row = next((row for row in rows if row["cause"]), None)
+    if row is None:
         return []
     text = f"With {row['nodes']} nodes, the efficiency falls to {share(row['efficiency'])}."
     if row["cause"] == "unknown":

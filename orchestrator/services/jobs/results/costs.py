@@ -83,18 +83,21 @@ class CostService(ScopedService):
     """Every method raises Unavailable if the database does not respond."""
 
     def __init__(self, store: SqlStore, clock: WallClock, prices: Sequence[Price] = (), currency: str = "USD") -> None:
-        self._store, self._clock = store, clock
+        self._store = store
+        self._clock = clock
         self.currency = currency if prices else None
         self._changes = sorted({price.valid_from.timestamp() for price in prices})
         self._rate = lru_cache(maxsize=1000)(partial(compute_rate, prices))
-        self._overall: dict[Principal, tuple[float, LedgerTotals]] = {}  # with the time until which it is reused
+        # With the time until which it is reused.
+        self._overall: dict[Principal, tuple[float, LedgerTotals]] = {}
 
     def ledger(self, job: Job) -> JobLedger:
         if job.set_state is not None:
             verdict = find_bottleneck(self._store.last_timed_attempt(job.results_id), job.spec) if job.set_state.best else OF_MEMBERS
             return JobLedger(job, self.sum(LedgerQuery(set_ids=[job.id])), [], WaitTimes(), verdict, None)
         priced = self._priced(LedgerQuery("attempt", job_ids=[job.id]))
-        attempts, groups = self._store.attempts(job.id, brief=True), _group_by_key(priced)
+        attempts = self._store.attempts(job.id, brief=True)
+        groups = _group_by_key(priced)
         newest = self._store.attempt(job.id, attempts[-1].number) if attempts else None
         waits = waits_until(job, newest, self._clock.now())
         trained = newest
@@ -200,8 +203,10 @@ class CostService(ScopedService):
         """Return the GPU time that no job held. None unless the principal may view all projects, because it reveals their usage."""
         if not self.principal.may(Permission.MONITOR):
             return None
-        now, days = self._clock.now(), defaultdict[str, list[tuple[GpuCapacity, HourlyRate]]](list)
-        start, end = (self._store.capacity.first_record() or now) if since is None else since, now if until is None else min(until, now)
+        now = self._clock.now()
+        days = defaultdict[str, list[tuple[GpuCapacity, HourlyRate]]](list)
+        start = (self._store.capacity.first_record() or now) if since is None else since
+        end = now if until is None else min(until, now)
         for at, labels, seconds in self._store.capacity.sums(start, end, self._changes):
             valid_since = max((change for change in self._changes if change <= at), default=float("-inf"))
             days[_key_text(at) or ""].append((seconds, self._rate((HardwareShare(1, 0, labels),), valid_since)))
@@ -210,7 +215,8 @@ class CostService(ScopedService):
 
     def overall(self) -> LedgerTotals:
         """Return the sum over all jobs ever. With a long history, it may be ``REUSE_S`` old."""
-        began, (until, totals) = self._clock.now(), self._overall.get(self.principal, (0.0, LedgerTotals()))
+        began = self._clock.now()
+        (until, totals) = self._overall.get(self.principal, (0.0, LedgerTotals()))
         if began >= until:
             totals = sum_entries(self._priced(LedgerQuery()))
             self._overall[self.principal] = (began + REUSE_S if self._clock.now() - began > SLOW_S else 0.0, totals)

@@ -45,7 +45,9 @@ class JobFileReader:
     """``names``: of the job's outputs. All methods raise OSError if storage fails."""
 
     def __init__(self, job_id: str, storage_url: str, names: Iterable[str]) -> None:
-        self._job_id, self._url, self._names = job_id, storage_url, tuple(names)
+        self._job_id = job_id
+        self._url = storage_url
+        self._names = tuple(names)
         self._root = open_folder(storage_url)
 
     def below(self, top: str = "") -> list[JobFileEntry]:
@@ -80,9 +82,11 @@ class JobFileReader:
                     path = f"{folder}/{file.path}"
                     yield JobFileEntry(path, file.bytes, file.xxh3, path)
         tops = [top or one for one in (*SCRIPT_TOPS, KEPT) if not top or is_below(top, one)]
-        if isinstance(root := self._root, LocalFolder):
+        root = self._root
+        if isinstance(root, LocalFolder):
             for path, info in (found for one in tops for found in walk_files(root, one, self._budget())):
-                if top and stat.S_ISDIR(info.st_mode):  # a download always has a ``top``, and must be complete
+                # A download always has a ``top``, and must be complete.
+                if top and stat.S_ISDIR(info.st_mode):
                     raise StateError(f"{path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders deep; name a path without it")
                 if stat.S_ISREG(info.st_mode) and is_plain_path(path):
                     yield JobFileEntry(path, info.st_size, None, path)
@@ -94,7 +98,8 @@ class JobFileReader:
 
     def get(self, path: str) -> JobFileEntry:
         """Raises NotFound ``file_not_found``, and like ``below``."""
-        if found := next((file for file in self.below(path) if file.path == path), None):
+        found = next((file for file in self.below(path) if file.path == path), None)
+        if found:
             return found
         raise self._not_found(path)
 
@@ -155,7 +160,8 @@ class JobFileReader:
         with folder.open(name) as opened:
             opened.seek(start)
             while start < end:
-                if not (chunk := opened.read(min(CHUNK, end - start))):
+                chunk = opened.read(min(CHUNK, end - start))
+                if not chunk:
                     raise OSError(f"{file.path} of job {self._job_id} has become shorter")
                 start += len(chunk)
                 digest.update(chunk)

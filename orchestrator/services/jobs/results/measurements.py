@@ -18,14 +18,18 @@ from orchestrator.services.jobs.results.costs import CostService
 from workers.metrics.history import MAX_ANSWER, JobMetricReader
 from workers.metrics.series import MEAN, STEP, TIME
 
-LOG_BYTES, FINGERPRINT_BYTES = 8 * 2**20, 256 * 2**20  # of one trial
+# Of one trial.
+LOG_BYTES = 8 * 2**20
+FINGERPRINT_BYTES = 256 * 2**20
 NEAR = 1000  # steps
 MOST_EVENTS = 10_000
 
 
 class MeasurementReader:
     def __init__(self, store: SqlStore, costs: CostService, folder_of: Callable[[Job], str]) -> None:
-        self._store, self._costs, self._folder_of = store, costs, folder_of
+        self._store = store
+        self._costs = costs
+        self._folder_of = folder_of
 
     def curve(self, job: Job, metric: str, points: int = MAX_ANSWER, first: int = 0, last: int = MAX_STEP) -> TrialCurve:
         series = JobMetricReader(self._folder_of(job)).overview([metric], first, last, points).get(metric)
@@ -34,13 +38,16 @@ class MeasurementReader:
 
     def score(self, job: Job, metric: str) -> MemberScore:
         """Return the newest value up to the job's rung. A loss of NaN spoils it, because trainers report no scores that are NaN."""
-        found, loss = self._newest(job, metric), None if metric == "loss" else self._newest(job, "loss")
+        found = self._newest(job, metric)
+        loss = None if metric == "loss" else self._newest(job, "loss")
         return MemberScore(None, None) if found is None else MemberScore(found.step, None if loss and loss.value is None else found.value)
 
     def _newest(self, job: Job, metric: str) -> CurvePoint | None:
         """The first look is short, so that no values are merged into a mean. A retry may have no value of its own yet."""
-        last, near = job.stop_at or MAX_STEP, max(0, (job.stop_at or job.step or 0) - NEAR)
-        if found := self.curve(job, metric, first=near, last=last) or self.curve(job, metric, last=last):
+        last = job.stop_at or MAX_STEP
+        near = max(0, (job.stop_at or job.step or 0) - NEAR)
+        found = self.curve(job, metric, first=near, last=last) or self.curve(job, metric, last=last)
+        if found:
             return found[-1]
         parent = self._store.job(job.parent) if job.parent else None
         if parent and job.origin and (job.origin.job_id == parent.id or job.origin == parent.origin):
@@ -69,7 +76,9 @@ class MeasurementReader:
     def _logs(self, trial: TrialResult) -> tuple[dict[tuple[int, int], str], bool]:
         """Return the start of each log of rank 0, and whether they reach the limit. With fingerprints, read all ranks that train."""
         whole = trial.job.spec.trial is not None and trial.job.spec.trial.fingerprints
-        store, left, logs = LogStore(self._folder_of(trial.job)), FINGERPRINT_BYTES if whole else LOG_BYTES, {}
+        store = LogStore(self._folder_of(trial.job))
+        left = FINGERPRINT_BYTES if whole else LOG_BYTES
+        logs = {}
         wanted = {rank.rank for rank in trial.ranks} if whole else {0}
         if tuple(trial.job.spec.command) == PROBE_COMMAND:  # the first rank of each node reports
             resources = trial.job.spec.resources

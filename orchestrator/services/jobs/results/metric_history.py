@@ -50,6 +50,7 @@ class MetricHistory:
 def _points(series: SeriesArray) -> list[MetricPoint]:
     times = np.datetime_as_string(np.rint(series[:, TIME] * 1000).astype("datetime64[ms]"), timezone="UTC")
     stored = series[:, MEAN:COUNT].T.astype(np.float32)
-    values = stored.astype(bytes).astype(float).astype(object)  # through text, so that 0.1 does not become 0.10000000149
+    # Through text, so that 0.1 does not become 0.10000000149.
+    values = stored.astype(bytes).astype(float).astype(object)
     values[~np.isfinite(stored)] = None
     return list(zip(series[:, STEP].astype(int).tolist(), times.tolist(), *values.tolist(), strict=True))
